@@ -15,11 +15,8 @@ from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.errors import Code, problem_error
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, Job, JobQuery, JobState
-from meshq.core.labels import split_labels
-from meshq.core.names import format_service, service_as_fields
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, Job, JobQuery, JobState, describe_gaps, describe_job
 from meshq.core.protocol.job_ids import is_job_between
-from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock, Store
 from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs, with_stored_result
@@ -181,41 +178,3 @@ class JobAdmin:
         updated_jobs = await asyncio.gather(*[with_stored_result(self.get_store(), job) for job in stale_jobs])
         resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
-
-
-def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
-    """Return the JSON of a job at the mesh time `now_ms`."""
-    record = job.record
-    optional_fields: dict[str, Any] = {}
-    if record.status and record.state in (JobState.SUCCEEDED, JobState.FAILED):
-        optional_fields["status"] = record.status
-    if record.reason and record.state == JobState.FAILED:
-        optional_fields["reason"] = record.reason
-    if not record.is_finished and record.is_stale(now_ms):
-        optional_fields["stale"] = True
-    return {
-        "id": job.id,
-        **service_as_fields(job.service),
-        "version": record.version or None,
-        "caller": format_service(job.caller),
-        "path": record.path or None,
-        **record.describe(now_ms),
-        "parent": record.parent or None,
-        "labels": split_labels(record.labels),
-        "createdAt": format_unix_ms(record.created_ms),
-        "startedAt": format_unix_ms(record.started_ms),
-        "finishedAt": format_unix_ms(record.finished_ms),
-        **optional_fields,
-    }
-
-
-def describe_gaps(gaps: HistoryGaps) -> list[str]:
-    notices = []
-    if evicted_at := format_unix_ms(gaps.evicted_ms):
-        notices.append(f"Finished jobs created up to {evicted_at} may be missing: the full history evicted the oldest.")
-    if missed_at := format_unix_ms(gaps.missed_ms):
-        notices.append(
-            f"Jobs created up to {missed_at} may be missing or show an old state: Redis was unavailable, or the "
-            "history was full of unfinished jobs. Their delivery was not affected."
-        )
-    return notices

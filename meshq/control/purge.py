@@ -20,11 +20,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from meshq.control.errors import UnavailableError
-from meshq.control.jobs import describe_gaps
 from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
-from meshq.core.jobs import CANCELLED_BY_PURGE, UNFINISHED_STATES, JobQuery, JobRecord, JobState
+from meshq.core.jobs import CANCELLED_BY_PURGE, UNFINISHED_STATES, JobQuery, JobRecord, JobState, describe_gaps
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode

@@ -32,6 +32,7 @@ class Code(StrEnum):
     UNKNOWN_SERVICE = "unknown-service"
     NO_SUCH_VERSION = "no-such-version"
     RESPONSE_NOT_STORED = "response-not-stored"
+    CANCELLED = "cancelled"
     KEY_REUSED = "key-reused"
     TOO_LARGE = "too-large"
     MISDIRECTED = "misdirected"
@@ -51,6 +52,7 @@ CODE_INFO: dict[Code, CodeInfo] = {
     Code.UNKNOWN_SERVICE: CodeInfo(404, "No such service", retryable=False),
     Code.NO_SUCH_VERSION: CodeInfo(404, "No version satisfies the selector", retryable=False),
     Code.RESPONSE_NOT_STORED: CodeInfo(409, "The stored response is not available", retryable=False),
+    Code.CANCELLED: CodeInfo(410, "The job was cancelled", retryable=False),
     Code.KEY_REUSED: CodeInfo(422, "The idempotency key was used with another body", retryable=False),
     Code.TOO_LARGE: CodeInfo(413, "The body is too large", retryable=False),
     Code.MISDIRECTED: CodeInfo(421, "The host is outside the mesh", retryable=False),

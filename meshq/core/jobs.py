@@ -22,7 +22,8 @@ from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
-from meshq.core.names import get_namespace, topic_name
+from meshq.core.labels import split_labels
+from meshq.core.names import format_service, get_namespace, service_as_fields, topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.views import format_unix_ms
 
@@ -386,3 +387,62 @@ def build_listing(query: JobQuery, jobs: Iterable[Job], gaps: Iterable[HistoryGa
         missed_ms=missed_ms if missed_ms >= oldest_ms else 0,
     )
     return JobListing(page, page_gaps)
+
+
+def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
+    """Return the JSON of a job at the mesh time `now_ms`."""
+    record = job.record
+    optional_fields: dict[str, Any] = {}
+    if record.status and record.state in (JobState.SUCCEEDED, JobState.FAILED):
+        optional_fields["status"] = record.status
+    if record.reason and record.state == JobState.FAILED:
+        optional_fields["reason"] = record.reason
+    if record.state == JobState.FAILED:
+        answer = f"the app returned {record.status}" if record.status else "the app gave no response"
+        optional_fields["error"] = f"dead-lettered ({record.reason or 'reason unknown'}): {answer}"
+    if not record.is_finished and record.is_stale(now_ms):
+        optional_fields["stale"] = True
+    return {
+        "id": job.id,
+        **service_as_fields(job.service),
+        "version": record.version or None,
+        "caller": format_service(job.caller),
+        "path": record.path or None,
+        **record.describe(now_ms),
+        "parent": record.parent or None,
+        "labels": split_labels(record.labels),
+        "createdAt": format_unix_ms(record.created_ms),
+        "startedAt": format_unix_ms(record.started_ms),
+        "finishedAt": format_unix_ms(record.finished_ms),
+        **optional_fields,
+    }
+
+
+def describe_gaps(gaps: HistoryGaps) -> list[str]:
+    notices = []
+    if evicted_at := format_unix_ms(gaps.evicted_ms):
+        notices.append(f"Finished jobs created up to {evicted_at} may be missing: the full history evicted the oldest.")
+    if missed_at := format_unix_ms(gaps.missed_ms):
+        notices.append(
+            f"Jobs created up to {missed_at} may be missing or show an old state: Redis was unavailable, or the "
+            "history was full of unfinished jobs. Their delivery was not affected."
+        )
+    return notices
+
+
+CHANGE_TAG_LENGTH = 8
+
+
+def get_change_tag(job_id: str) -> str:
+    """Return the short name of a job in `JobChanges`. Jobs that share one only wake each other's waiters in vain."""
+    return job_id[-CHANGE_TAG_LENGTH:]
+
+
+class JobChanges(NamedTuple):
+    """The jobs of one history that have changed, as returned by `get_change_tag`."""
+
+    outcomes: list[str]
+    """The jobs whose caller may now have a result, or may know that none will come."""
+    others: list[str]
+    cursor: str
+    """Where the next read continues."""

@@ -193,7 +193,7 @@ class Gateway:
             memory=memory,
         )
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-        self._async_results = AsyncResults(self.sidecar.requests_api.get_status, self.sidecar.signing_keys)
+        self._async_results = AsyncResults(self.sidecar.jobs_api.get_result_or_events, self.sidecar.signing_keys)
         create_client = partial(
             Client,
             max_response=MAX_BUFFERED_RESPONSE_BYTES,

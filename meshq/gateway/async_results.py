@@ -64,8 +64,8 @@ _NO_IDENTITY = "0"
 _IP_RESTRICTED_SUFFIX = "n"
 """Follows the backend ID if the rule has `access.networks`. It is unambiguous, because the ID is hexadecimal."""
 
-ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
-"""Returns a job's response, pending status or status events, given its message ID and an Accept header.
+ResultFetcher = Callable[[str, HttpRequest], Awaitable[HttpResponse]]
+"""Returns a job's response, pending status or status events, given its message ID and the client's request.
 
 Raises StoreUnavailableError.
 """
@@ -352,9 +352,8 @@ class AsyncResults:
         address_id: str,
         reservation: object,
     ) -> None:
-        accept = (get_header(request.headers, b"accept") or b"") if request.method == b"GET" else b""
         try:
-            response = await self._fetch_result(message_id, accept)
+            response = await self._fetch_result(message_id, request)
         except StoreUnavailableError as store_error:
             logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
             response = _STORE_UNAVAILABLE.as_response()

@@ -16,14 +16,16 @@ _INTERNAL_HEADERS = frozenset({b"Meshq-Served-By", b"Meshq-Attempt"})
 _OUTCOME_HEADER_PREFIXES = (b"Meshq-Message-Id", b"Meshq-Request-", b"Meshq-Job-State")
 """Name prefixes of the headers that are kept in a redacted error response."""
 _PUBLIC_STATUS_FIELDS = frozenset(
-    {"id", "status", "state", "reason", "attempt", "progress", "lastStatus", "nextAt", "cancelRequested"}
+    {"id", "status", "state", "reason", "error", "attempt", "progress", "lastStatus", "nextAt", "cancelRequested"}
 )
 _PUBLIC_ERROR_CODES = {
     Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is valid, and the service may still start
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
     Code.OVERLOADED: Code.UNAVAILABLE,  # 429 would imply that this client exceeded a rate limit
 }
-_CLIENT_ERROR_CODES = frozenset({Code.BAD_REQUEST, Code.TOO_LARGE, Code.KEY_REUSED, Code.RESPONSE_NOT_STORED})
+_CLIENT_ERROR_CODES = frozenset(
+    {Code.BAD_REQUEST, Code.CANCELLED, Code.TOO_LARGE, Code.KEY_REUSED, Code.RESPONSE_NOT_STORED}
+)
 
 
 def strip_internal_headers(headers: Headers) -> Headers:

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
+from meshq.core.jobs import Job, JobChanges, JobListing, JobQuery, JobRecord, JobState, WaitingJobs
 
 
 class StoreUnavailableError(Exception):
@@ -179,6 +179,16 @@ class Store(Protocol):
 
         The query may set only `service`, `caller` and `namespace`. A service must name itself in one of the first two.
         The result is sorted, and omits the major versions without such jobs.
+        """
+
+    async def find_job(self, caller: str, job_id: str) -> Job | None:
+        """Like `get_job`, for a job whose callee is unknown. It costs another round trip."""
+
+    async def wait_for_job_changes(self, service: str, caller: str, cursor: str) -> JobChanges:
+        """Return the jobs that `update_jobs` and `put_result` have changed since `cursor`, or recently if it is "".
+
+        If there are none, this waits for a few seconds. Changes can be missing if the reader is far behind, or after a
+        fault.
         """
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.delivery.results import CANCELLED_REASON, make_cancelled_result
+from meshq.core.delivery.results import get_final_state, make_cancelled_result
 from meshq.core.job_updates import Accept, Cancel, Claim, Defer, JobUpdate, Report
 from meshq.core.jobs import (
     CANCELLED_BY_CALLER,
@@ -143,16 +143,20 @@ class JobWriter:
         if queued_ids := [job_id for job_id in job_ids if job_id in unwritten]:
             await self._write((service, caller), queued_ids)
 
+    async def write_history(self, service: str, caller: str) -> None:
+        """Write all queued updates of one history now. Raises `StoreUnavailableError`."""
+        job_ids = list(self._unwritten.get((service, caller), ()))
+        for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
+            await self.write_queued(service, caller, job_ids[start : start + MAX_UPDATES_PER_WRITE])
+
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""
         successes = [await self._flush_history(history) for history in list(self._unwritten)]
         return all(successes)
 
     async def _flush_history(self, history: _History) -> bool:
-        job_ids = list(self._unwritten[history])
         try:
-            for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
-                await self._write(history, job_ids[start : start + MAX_UPDATES_PER_WRITE])
+            await self.write_history(*history)
         except StoreUnavailableError as error:
             logger.debug("failed to write the job history: %s", error)
             return False
@@ -217,20 +221,18 @@ async def with_stored_result(store: Store, job: Job) -> Job:
     # The failure of a job that was reopened, for example by a replay, may be that of an earlier run.
     if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
         return job
-    if not result.failure_reason:
-        state = JobState.SUCCEEDED
-    elif result.failure_reason == CANCELLED_REASON:
-        state = JobState.CANCELLED
-    else:
-        state = JobState.FAILED
-    record = replace(
-        job.record,
-        state=state,
+    return job._replace(record=apply_result(job.record, result))
+
+
+def apply_result(record: JobRecord, result: Response | ErrorReply) -> JobRecord:
+    """Return the record with the final state that the job's result shows."""
+    return replace(
+        record,
+        state=get_final_state(result),
         lease_until_ms=0,
         status=result.status if isinstance(result, Response) else 0,
         reason=result.failure_reason,
     )
-    return job._replace(record=record)
 
 
 def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:

@@ -1,17 +1,17 @@
 """`Job`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a job.
 
-A job is an HTTP request that the mesh stores and retries. The handle keeps no job state: it polls `GET
-/v1/requests/<id>` on the sidecar. While the job is pending, the response describes its progress. Afterwards, the
-response is the result, with the status and body that the handler returned.
+A job is an HTTP request that the mesh stores and retries. The handle keeps no job state: it reads `/v1/jobs/<id>` and its
+`/result` from the sidecar, which holds a request until there is something to report.
 
-A job that polls its child gives up its slot. The sidecar returns the child's outcome only once the parent has a slot
+A job that waits for its child gives up its slot. The sidecar returns the child's outcome only once the parent has a slot
 again, so a parent that stops waiting earlier must ask for one.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from typing import Any, Generic, Literal, Protocol, cast
 from urllib.parse import quote
@@ -26,18 +26,17 @@ from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, advancing_test_clock, to_seconds
 from meshq.sdk.transport.manager import Transport
 
-INITIAL_POLL_INTERVAL_SECONDS = 0.02
-"""The first interval between polls for a result. It grows by a factor of 1.5 after each poll."""
-MAX_POLL_INTERVAL_SECONDS = 1.0
-WATCH_INTERVAL_SECONDS = 0.5
-MAX_CHILD_TURN_WAIT_SECONDS = 45.0
-"""The time after which a child is polled out of turn. Its parent's timeout would run again after 60 s without a poll."""
+HOLD_SECONDS = 30
+"""How long the sidecar holds one request."""
+INITIAL_POLL_SECONDS = 0.1
+"""The first delay of a waiter that polls because the client has too many held requests. It doubles up to `HOLD_SECONDS`."""
+RETRY_SECONDS = 1.0
 ABANDON_TIMEOUT_SECONDS = 10.0
 """The time allowed for one request to end a wait. The sidecar holds it for up to 5 s."""
 REQUEST_STATUS_HEADER = b"meshq-request-status"
 """The header with a job's status: `pending`, `done` or `failed`. Absent if the job ID is unknown."""
 
-JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled", "unknown"]
 
 
 class SidecarApi(Protocol):
@@ -50,32 +49,70 @@ class SidecarApi(Protocol):
     async def api_request(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request to the sidecar's API and return the decoded response."""
 
-    async def api_get(self, path: str) -> HttpResponse:
+    async def api_get(self, path: str, wait_seconds: int = 0) -> HttpResponse:
         """Send a GET request to the sidecar's API and return the raw response."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """The state and progress of a job. Returned by `Job.status` and `Job.watch`.
+    """The state and progress of a job. Returned by `Job.status`, `Job.watch` and `Mesh.jobs`.
 
-    A finished job has only its `state` and `labels`.
+    Two statuses are equal if their state, attempt, progress and labels are.
     """
 
     state: JobState
-    """`scheduled`, `queued`, `running` or `retrying`, and finally `succeeded`, `failed` or `cancelled`."""
-    attempt: int | None = None
-    """The number of the latest attempt that has started; 0 before the first, and None once the job has finished."""
+    """`scheduled`, `queued`, `running` or `retrying`, and finally `succeeded`, `failed` or `cancelled`.
+
+    A listing shows a job as `unknown` if Redis has lost its outcome.
+    """
+    attempt: int = 0
+    """The number of the latest attempt that has started; 0 before the first."""
     percent: float | None = None
     """The percentage that the latest attempt last reported; None if it is unknown."""
     message: str = ""
     """The message that the latest attempt last reported; empty if there is none."""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     """The job's labels, including inherited ones. Empty once a finished job has left the job history."""
+    id: str = field(default="", compare=False)
+    """The job's ID, for `Mesh.job`."""
+    path: str | None = field(default=None, compare=False)
+    """The request path, without its query."""
+    parent: str | None = field(default=None, compare=False)
+    """The ID of the job whose handler sent this one."""
+    error: str | None = field(default=None, compare=False)
+    """Why the job has failed, for people to read."""
+    created_at: datetime | None = field(default=None, compare=False)
+    started_at: datetime | None = field(default=None, compare=False)
+    """When the latest attempt started."""
+    finished_at: datetime | None = field(default=None, compare=False)
 
     @property
     def is_finished(self) -> bool:
         """Whether the state is `succeeded`, `failed` or `cancelled`."""
         return self.state in ("succeeded", "failed", "cancelled")
+
+
+def parse_job_status(job: Mapping[str, Any]) -> JobStatus:
+    """Convert the JSON resource of a job."""
+    progress = job["progress"] or {}
+    return JobStatus(
+        state=job["state"],
+        attempt=job["attempt"],
+        percent=progress.get("percent"),
+        message=progress.get("message", ""),
+        labels=job["labels"],
+        id=job["id"],
+        path=job["path"],
+        parent=job["parent"],
+        error=job.get("error"),
+        created_at=_parse_time(job["createdAt"]),
+        started_at=_parse_time(job["startedAt"]),
+        finished_at=_parse_time(job["finishedAt"]),
+    )
+
+
+def _parse_time(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)
 
 
 class Job(Generic[Body]):
@@ -93,8 +130,9 @@ class Job(Generic[Body]):
     def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any, parent_id: str = "") -> None:
         self.id = id
         """The hexadecimal ID of the job. Only the service that sent the job can fetch its result."""
-        self._path = f"/v1/requests/{quote(id, safe='')}"
-        self._parent_query = f"?parent={quote(parent_id, safe='')}" if parent_id else ""
+        self._path = f"/v1/jobs/{quote(id, safe='')}"
+        self._has_parent = bool(parent_id)
+        self._query = f"?keepWaiting=true&parent={quote(parent_id, safe='')}"
         self._mesh = mesh
         self._result_type = returns
 
@@ -107,10 +145,10 @@ class Job(Generic[Body]):
         Raises:
             CallError: The sidecar could not determine the status of the job.
         """
-        response = await self._fetch_status()
+        response = await self._get(f"{self._path}/result{self._query}")
         if response.stream is not None:
             response.stream.cancel()
-        return not _is_pending(response)
+        return _has_outcome(response)
 
     async def status(self) -> JobStatus:
         """Return the job's current state, attempt, progress and labels.
@@ -118,26 +156,13 @@ class Job(Generic[Body]):
         Raises:
             CallError: The job is unknown (status 404), or the sidecar could not determine its status.
         """
-        response = await self._fetch_status()
-        if response.stream is not None:
-            response.stream.cancel()
-        if (final_state := get_header(response.headers, b"meshq-job-state")) is not None:
-            return JobStatus(cast(JobState, final_state.decode()), labels=await self._fetch_labels())
-        body = decode_response(response, dict)
-        if "state" not in body:
-            raise mesh_error(Code.UNAVAILABLE, "the job is pending, but its state is unavailable", retry_after=1)
-        progress = body["progress"] or {}
-        labels = body["labels"] if "labels" in body else await self._fetch_labels()
-        return JobStatus(body["state"], body["attempt"], progress.get("percent"), progress.get("message", ""), labels)
-
-    async def _fetch_labels(self) -> dict[str, str]:
-        return dict(await self._mesh.api_request("GET", f"{self._path}/labels"))
+        return _parse_response(await self._get(self._path + self._query))
 
     async def watch(self) -> AsyncGenerator[JobStatus, None]:
         """Yield the job's current status, and then each change, until the job has finished.
 
-        The client polls its sidecar twice per second, or less often if it awaits more than 100 jobs, so it can miss a
-        brief state. It continues after a sidecar restart or a store outage. Leaving the loop does not cancel the job.
+        A brief state can be missed. The watch continues after a sidecar restart or a store outage.
+        Leaving the loop does not cancel the job.
 
         A job that watches its child frees its slot between changes, and gets each change only once it fits its limits
         again. If the child has the only slot, the parent therefore gets no progress while the child works.
@@ -151,40 +176,31 @@ class Job(Generic[Body]):
                 print(status.state, status.percent, status.message)
             ```
         """
+        previous_status = None
+        index = "none"  # differs from every index, so the first request is answered at once
         try:
-            with advancing_test_clock(timeout=None):
-                status = await self._poll_status(delay_seconds=0)
-            while not status.is_finished:
-                await self._abandon_wait()  # the loop's body is the handler's own work, and may not return here
-                yield status
-                await self._begin_wait()
-                previous_status = status
+            while True:
+                path = f"{self._path}{self._query}&index={index}"
                 with advancing_test_clock(timeout=None):
-                    while status == previous_status:
-                        status = await self._poll_status(WATCH_INTERVAL_SECONDS)
+                    response = await self._wait_for(path, partial(_has_changed, index))
+                index = _get_index(response)
+                status = _parse_response(response)
+                if status.is_finished:
+                    break
+                if status != previous_status:
+                    await self._abandon_wait()  # the loop's body is the handler's own work, and may not return here
+                    yield status
+                previous_status = status
         except asyncio.CancelledError:
             await self._abandon_wait()
             raise
         yield status
 
-    async def _poll_status(self, delay_seconds: float) -> JobStatus:
-        while True:
-            # Sleeping with the semaphore held limits the total polling rate of all jobs.
-            with ExitStack() as turn:
-                await self._wait_for_turn(turn)
-                await asyncio.sleep(delay_seconds)
-            try:
-                return await self.status()
-            except CallError as error:
-                if not _is_transient(error):
-                    raise
-            await asyncio.sleep(MAX_POLL_INTERVAL_SECONDS)
-
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the job to complete, and return its result.
 
-        The client polls its sidecar, backing off to once per second. At most 100 long-running jobs are polled per
-        second, so with 500 awaited concurrently a result may be noticed up to 5 s late.
+        The result arrives as soon as it is stored. A client that awaits more than 2,000 jobs at once polls for the
+        additional ones, at intervals that grow to 30 s.
 
         A job that awaits its child frees its slot, and continues only once it fits its limits again, even after a timeout
         or a cancellation. If it does not catch the child's failure, it fails without a retry.
@@ -198,8 +214,9 @@ class Job(Generic[Body]):
         Raises:
             AppError: The job was dead-lettered; the error is the app's last response. Also raised if the result does
                 not match `returns` (`invalid`).
-            MeshError: The mesh abandoned the job, the job was cancelled or its result is no longer stored (status
-                410), or the result is incomplete (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
+            MeshError: The mesh abandoned the job, the job was cancelled (`cancelled`), or its result is no longer
+                stored (`response-not-stored`), is incomplete (`bad-gateway`) or exceeds
+                256 MiB (`too-large`; use `stream`).
             CallTimeout: The timeout expired. The job itself is not cancelled.
         """
         return cast(Body, decode_response(await self._wait(timeout, buffer_body=True), self._result_type, "the result"))
@@ -219,7 +236,7 @@ class Job(Generic[Body]):
         try:
             async with TimeLimit(timeout_seconds) as timeout_scope:
                 with advancing_test_clock(timeout_seconds):
-                    response = await self._poll_until_finished()
+                    response = await self._wait_for(f"{self._path}/result{self._query}", _has_outcome)
                 if buffer_body or _get_result_error(response) is not None:
                     response = await buffer_response(response, timeout=None)
         except asyncio.CancelledError:
@@ -233,27 +250,20 @@ class Job(Generic[Body]):
             raise mesh_error(Code.DEADLINE, f"timed out waiting for the result; {state}") from timeout_error
         if (error := _get_result_error(response)) is not None:
             has_failed = get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed"
-            error.is_child_failure = has_failed and bool(self._parent_query)
+            error.is_child_failure = has_failed and self._has_parent
             raise error
         return response
-
-    async def _begin_wait(self) -> None:
-        """Free the slot of the job's parent, if it has one. The sidecar does that at the second poll."""
-        if self._parent_query:
-            with suppress(CallError):  # the regular polls report a lasting error
-                if not await self.done():
-                    await self.done()
 
     async def _abandon_wait(self) -> None:
         """Return once the job's parent, if it has one, may continue without the job's outcome."""
         context = get_current_context()
         if context is not None and context.is_abandoned():  # the handler itself is being stopped
             return
-        is_waiting = bool(self._parent_query)
+        is_waiting = self._has_parent
         with suppress(CallError, TimeoutError):  # without its sidecar, the parent's attempt has ended
             while is_waiting:
                 async with TimeLimit(ABANDON_TIMEOUT_SECONDS):
-                    is_waiting = bool(await self._mesh.api_request("DELETE", f"{self._path}/wait{self._parent_query}"))
+                    is_waiting = bool(await self._mesh.api_request("DELETE", f"{self._path}/wait{self._query}"))
 
     async def cancel(self) -> bool:
         """Cancel the job. It is neither retried nor dead-lettered.
@@ -268,7 +278,7 @@ class Job(Generic[Body]):
             CallError: The sidecar could not process the cancellation.
         """
         try:
-            with advancing_test_clock(timeout=None):  # as in `_fetch_status`
+            with advancing_test_clock(timeout=None):  # as in `_get`
                 await self._mesh.api_request("DELETE", self._path)
         except CallError as error:
             # 409 Conflict: the job has already succeeded or failed.
@@ -277,35 +287,31 @@ class Job(Generic[Body]):
             raise
         return True
 
-    async def _poll_until_finished(self) -> HttpResponse:
-        interval = INITIAL_POLL_INTERVAL_SECONDS
+    async def _wait_for(self, path: str, is_wanted: Callable[[HttpResponse], bool]) -> HttpResponse:
+        """Repeat a held request until it gets the wanted response. Raise `CallError` unless the error is transient."""
+        semaphore = self._mesh.transport.held_request_semaphore
+        poll_seconds = INITIAL_POLL_SECONDS
         while True:
             with ExitStack() as turn:
-                # The semaphore acts as a rate limit: a pending job keeps its turn for one interval, and no longer even if
-                # the sidecar holds the request. The first polls of a job bypass it, so that short jobs are not delayed.
-                if interval == MAX_POLL_INTERVAL_SECONDS:
-                    await self._wait_for_turn(turn)
-                    timer = asyncio.get_running_loop().call_later(interval, turn.close)
-                    turn.callback(timer.cancel)
+                has_turn = await run_with_timeout(semaphore.acquire(), poll_seconds)
+                if has_turn:
+                    turn.callback(semaphore.release)
+                poll_seconds = min(2 * poll_seconds, HOLD_SECONDS)
                 try:
-                    response = await self._fetch_status()
-                    if not _is_pending(response):
-                        return response
+                    response = await self._get(path, wait_seconds=HOLD_SECONDS if has_turn else 0)
                 except CallError as error:
                     if not _is_transient(error):
                         raise
-                await asyncio.sleep(interval)
-            interval = min(1.5 * interval, MAX_POLL_INTERVAL_SECONDS)
+                    await asyncio.sleep(RETRY_SECONDS)
+                    continue
+                if is_wanted(response):
+                    return response
+                if has_turn and get_header(response.headers, b"preference-applied") is None:
+                    await asyncio.sleep(RETRY_SECONDS)  # the sidecar is stopping, or has too many waiters
 
-    async def _wait_for_turn(self, turn: ExitStack) -> None:
-        """Acquire the poll semaphore until `turn` is closed."""
-        semaphore = self._mesh.transport.result_poll_semaphore
-        if await run_with_timeout(semaphore.acquire(), MAX_CHILD_TURN_WAIT_SECONDS if self._parent_query else None):
-            turn.callback(semaphore.release)
-
-    async def _fetch_status(self) -> HttpResponse:
+    async def _get(self, path: str, wait_seconds: int = 0) -> HttpResponse:
         with advancing_test_clock(timeout=None):  # the sidecar waits briefly before it reports a job as unknown
-            response = await self._mesh.api_get(self._path + self._parent_query)
+            response = await self._mesh.api_get(path, wait_seconds)
         if get_header(response.headers, REQUEST_STATUS_HEADER) is not None:
             return response  # an error status is then the job's result
         if (error := parse_call_error(response)) is not None:
@@ -313,8 +319,20 @@ class Job(Generic[Body]):
         return response
 
 
-def _is_pending(response: HttpResponse) -> bool:
-    return get_header(response.headers, REQUEST_STATUS_HEADER) == b"pending"
+def _parse_response(response: HttpResponse) -> JobStatus:
+    return parse_job_status(decode_response(response, dict))
+
+
+def _has_outcome(response: HttpResponse) -> bool:
+    return get_header(response.headers, REQUEST_STATUS_HEADER) != b"pending"
+
+
+def _get_index(response: HttpResponse) -> str:
+    return (get_header(response.headers, b"meshq-index") or b"").decode()
+
+
+def _has_changed(index: str, response: HttpResponse) -> bool:
+    return _get_index(response) != index
 
 
 def _is_transient(error: CallError) -> bool:

@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Self, TypeVar, Unpack, overload
+from urllib.parse import urlencode
 from weakref import WeakSet
 
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, MAX_APP_TIMEOUT_SECONDS
@@ -22,7 +23,7 @@ from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import JSON_CONTENT_TYPE, decode
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
-from meshq.sdk.job import Job
+from meshq.sdk.job import Job, JobState, JobStatus, parse_job_status
 from meshq.sdk.operation import Operation
 from meshq.sdk.propagation import get_current_context, must_be_awaited
 from meshq.sdk.reply import decode_response
@@ -543,6 +544,44 @@ class Mesh:
         parent_id = "" if context is None else _get_parent_id(context.nested.get_parent_headers())
         return Job(job_id, self, returns, parent_id)
 
+    async def jobs(
+        self,
+        service: str,
+        *,
+        state: JobState | None = None,
+        labels: Mapping[str, object] | None = None,
+        path: str = "",
+        parent: str = "",
+    ) -> AsyncGenerator[JobStatus, None]:
+        """Yield the jobs that any instance of this service has sent to `service`, newest first.
+
+        Only the jobs that are still in the job history are listed.
+
+        Args:
+            service: The service name, without a version: `orders` or `orders.shop`.
+            state: Only jobs in this state.
+            labels: Only jobs with all of these labels.
+            path: Only jobs with this request path, or one below it.
+            parent: Only the children of the job with this ID.
+
+        Raises:
+            MeshError: A filter is invalid, or the sidecar or Redis is unreachable.
+
+        Examples:
+            ```python
+            async for status in mesh.jobs("reports", state="queued", labels={"tenant": "acme"}):
+                await mesh.job(status.id).cancel()
+            ```
+        """
+        filters = [("service", service), ("state", state or ""), ("path", path), ("parent", parent)]
+        filters += [("label", f"{name}={value}") for name, value in (labels or {}).items()]
+        cursor: str | None = ""
+        while cursor is not None:
+            page = await self.api_request("GET", "/v1/jobs?" + urlencode([*filters, ("before", cursor)]))
+            for job in page["jobs"]:
+                yield parse_job_status(job)
+            cursor = page["next"]
+
     async def progress(self, message_id: str, percent: float | None = None, message: str = "") -> bool:
         """Report the progress of a job from an app that has no `Context`, such as a Flask or Django app.
 
@@ -563,7 +602,7 @@ class Mesh:
         if percent is not None and not math.isnan(percent):
             report["percent"] = round(min(max(float(percent), 0), 100), 2)
         try:
-            await self.api_request("PUT", f"/v1/messages/{quote_segment(message_id).decode()}/progress", report)
+            await self.api_request("PUT", f"/v1/jobs/{quote_segment(message_id).decode()}/progress", report)
         except CallError as error:
             if error.status == 404:
                 return False
@@ -841,16 +880,18 @@ class Mesh:
         response = await self._request_or_raise(request, upload=upload)
         return decode_response(response, Any)
 
-    async def api_get(self, path: str) -> HttpResponse:
+    async def api_get(self, path: str, wait_seconds: int = 0) -> HttpResponse:
         """Send a GET request to the sidecar's own API, and return the raw response whatever its status.
 
-        If the response has a `stream`, read or cancel it.
+        The sidecar may hold the request for `wait_seconds`. If the response has a `stream`, read or cancel it.
 
         Raises:
             MeshError: No response arrived.
         """
-        request = self._request_builder.build_request("GET", path.encode(), headers=[], body=None)
-        return await self.transport.request(request._replace(accepts_stream=True), SIDECAR_API_TIMEOUT_SECONDS)
+        headers = [(b"Prefer", b"wait=%d" % wait_seconds)] if wait_seconds else []
+        request = self._request_builder.build_request("GET", path.encode(), headers, body=None)
+        timeout = wait_seconds + SIDECAR_API_TIMEOUT_SECONDS
+        return await self.transport.request(request._replace(accepts_stream=True), timeout)
 
     async def _request_or_raise(
         self, request: HttpRequest, timeout: float = SIDECAR_API_TIMEOUT_SECONDS, upload: Upload | None = None

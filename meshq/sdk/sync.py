@@ -7,7 +7,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from meshq.sdk import streaming
 from meshq.sdk.errors import MeshError
-from meshq.sdk.job import Job, JobStatus
+from meshq.sdk.job import Job, JobState, JobStatus
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.reply import Body
 from meshq.sdk.streaming import Decoder, ServerSentEvent, StreamedResponse
@@ -267,6 +267,19 @@ class SyncMesh:
     def job(self, job_id: str, returns: Any = Any) -> SyncJob[Any]:
         """Return the job of an earlier `send`. See `Mesh.job`."""
         return SyncJob(self.mesh.job(job_id, returns), self._run)
+
+    def jobs(
+        self,
+        service: str,
+        *,
+        state: JobState | None = None,
+        labels: Mapping[str, object] | None = None,
+        path: str = "",
+        parent: str = "",
+    ) -> Iterator[JobStatus]:
+        """Yield the jobs that this service has sent to `service`, newest first. See `Mesh.jobs`."""
+        listing = self.mesh.jobs(service, state=state, labels=labels, path=path, parent=parent)
+        return _iterate_blocking(listing, self._run)
 
     progress = make_blocking(Mesh.progress)
     publish = make_blocking(Mesh.publish)

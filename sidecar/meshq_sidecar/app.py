@@ -50,11 +50,12 @@ from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.settings import Settings
 from meshq_sidecar.api import access_log
+from meshq_sidecar.api.aliases import handle_alias
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
+from meshq_sidecar.api.job_waits import JobWaits
+from meshq_sidecar.api.jobs import JobsApi
 from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, build_zone
 from meshq_sidecar.api.probes import PodProbes
-from meshq_sidecar.api.progress import ProgressApi
-from meshq_sidecar.api.requests import RequestsApi
 from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
@@ -85,9 +86,11 @@ from meshq_sidecar.inbound.unwritten import publish_unwritten
 from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
+from meshq_sidecar.outbound.job_notifications import JobNotifications
 from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
+from meshq_sidecar.outbound.sent_jobs import SentJobs
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
 from meshq_sidecar.peer_to_peer.broker import PeerBroker
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
@@ -226,7 +229,7 @@ class Sidecar:
         return component
 
     async def _publish_unwritten(self) -> None:
-        await publish_unwritten(self._sender, [*self.requests_api.list_unwritten(), *self._receiver.list_unwritten()])
+        await publish_unwritten(self._sender, [*self._sent_jobs.list_unwritten(), *self._receiver.list_unwritten()])
 
     def _init_dns(self) -> None:
         self._upstream_resolvers = filter_upstream_servers(read_nameservers(), self.settings.dns_port)
@@ -290,18 +293,24 @@ class Sidecar:
         )
         self._close_on_stop(self._outages)
         self.signing_keys = SigningKeys(self._broker.secret, settings.service, self._store, clock)
-        self.requests_api = self._close_on_stop(
-            RequestsApi(
+        self._sent_jobs = self._close_on_stop(
+            SentJobs(
                 store=self._store,
                 clock=clock,
                 service=settings.service,
                 claim_check=sender.claim_check,
                 signing_keys=self.signing_keys,
                 result_ttl=settings.result_ttl,
-                get_parents=lambda: self._receiver.parents,
                 lost_outcomes=self._lost_outcomes,
                 outages=self._outages,
             )
+        )
+        notifications = JobNotifications(self._store, settings.service)
+        self._job_waits = self._close_on_stop(
+            JobWaits(self._sent_jobs, notifications, clock, get_parents=lambda: self._receiver.parents)
+        )
+        self.jobs_api = self._close_on_stop(
+            JobsApi(self._sent_jobs, self._job_waits, clock, sender.claim_check, get_receiver=lambda: self._receiver)
         )
         self._spool_forwarder: SpoolForwarder | None = None
         if self.spool is not None:
@@ -324,7 +333,7 @@ class Sidecar:
             settings.service,
             self._store,
             get_receiver=lambda: self._receiver,
-            get_outcome=self.requests_api.get_outcome,
+            get_outcome=self.jobs_api.get_result,
         )
         send_call = build_call_stack(
             sender=sender,
@@ -332,7 +341,7 @@ class Sidecar:
             durable_sender=durable,
             tasks=tasks,
             get_queue_stats=self._queue_depths.get,
-            record=self.requests_api.on_accepted,
+            record=self._sent_jobs.on_accepted,
             divert_to_workers=workers,
             adopt_children=adopt,
         )
@@ -543,8 +552,8 @@ class Sidecar:
         has_received_key = self._app_client.has_received_key
         api_router = ApiRouter(
             has_api_token=bool(settings.api_token),
-            requests_handler=self.requests_api.handle,
-            progress_handler=ProgressApi(self._receiver).handle,
+            jobs_handler=self.jobs_api.handle,
+            alias_handler=partial(handle_alias, self.jobs_api),
             publish_handler=EventPublisher(self._sender, self._send_event, self._tasks, has_received_key).handle,
             subscriptions_handler=self._subscriptions_api.handle,
             services_handler=self._services_api.handle,
@@ -638,7 +647,7 @@ class Sidecar:
         await self._store.open()
         if settings.durable:
             self.registration.on_registered = lambda: self._tasks.start(
-                self.requests_api.share_signing_key(), "share the signing key"
+                self._sent_jobs.share_signing_key(), "share the signing key"
             )
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
@@ -745,7 +754,7 @@ class Sidecar:
         await self._drain_controller.wait_for_hooks(max(0.0, deadline - loop.time()))
         await self._inbound_capture.close(max(0.0, deadline - loop.time()))
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
-        self.requests_api.abort_event_streams()
+        self._job_waits.drain()
         self._capture.release()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         await self._receiver.consumers.drain_results()

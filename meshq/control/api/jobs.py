@@ -18,10 +18,9 @@ from meshq.control.api.parameters import (
     string_param,
 )
 from meshq.control.api.routers import change_router, error_responses, operator_router
-from meshq.control.jobs import describe_job
 from meshq.control.schedules import describe_schedules
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState
+from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState, describe_job
 from meshq.core.labels import LABEL_SCHEMA_PATTERN, parse_label_filter
 from meshq.policies.model import StrictModel
 

@@ -445,6 +445,8 @@ class Job(_Model):
     """The HTTP status with which the job succeeded or failed."""
     reason: str | None = optional_field()
     """The dead-letter reason of a failed job."""
+    error: str | None = optional_field()
+    """Why the job has failed, for people to read."""
     last_status: int | None = optional_field()
     """The HTTP status of a retrying job's latest attempt, if the application responded."""
     last_error: str | None = optional_field()

@@ -15,6 +15,7 @@ from meshq.core.blobs import BlobRef
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers, get_error_code, get_header
+from meshq.core.jobs import JobState
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response, is_valid_trace_list
@@ -86,7 +87,7 @@ def _join_trace_list(request: Request, header_name: bytes) -> str:
 
 CANCELLED_REASON = "cancelled"
 """The failure reason of a cancelled job. Other reasons are in `protocol.dead_letters`."""
-CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the job was cancelled", retryable=False)
+CANCELLED_PROBLEM = Problem(Code.CANCELLED, "the job was cancelled")
 
 
 def make_cancelled_result(job_id: str) -> ErrorReply:
@@ -94,6 +95,14 @@ def make_cancelled_result(job_id: str) -> ErrorReply:
     return replace(ErrorReply.from_problem(job_id, CANCELLED_PROBLEM), failure_reason=CANCELLED_REASON)
 
 
+def get_final_state(result: Response | ErrorReply) -> JobState:
+    if not result.failure_reason:
+        return JobState.SUCCEEDED
+    return JobState.CANCELLED if result.failure_reason == CANCELLED_REASON else JobState.FAILED
+
+
+OUTCOME_HEADER_PREFIXES = (b"meshq-request-", b"meshq-job-state")
+"""The lower-case names of the headers that describe a job's outcome start with these."""
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
 
 
@@ -101,6 +110,7 @@ def as_result_response(message: Response | ErrorReply, method: str) -> HttpRespo
     """Convert a result to a response for the caller's app, with `Meshq-Request-Status: done` or `failed`."""
     response = as_response(message, method)
     response.headers.append((b"Meshq-Request-Status", b"failed" if message.failure_reason else b"done"))
+    response.headers.append((b"Meshq-Job-State", get_final_state(message).encode()))
     if message.failure_reason:
         response.headers.append((b"Meshq-Request-Reason", message.failure_reason.encode()))
     return response
@@ -111,7 +121,7 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     response = as_result_response(message, "POST")
     headers = [(b"Host", b"localhost")]
     headers += [pair for pair in response.headers if pair[0].lower() in _CONTENT_HEADERS]
-    headers += [pair for pair in response.headers if pair[0].lower().startswith(b"meshq-request-")]
+    headers += [pair for pair in response.headers if pair[0].lower().startswith(OUTCOME_HEADER_PREFIXES)]
     if error_code := get_error_code(response):
         headers.append((b"Meshq-Request-Error", error_code.encode()))
     headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % response.status)]

@@ -34,7 +34,6 @@ from meshq.messaging.message import (
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
 
-REQUESTS_PATH = "/v1/requests/"
 ASYNC_APPLIED_HEADER = (b"Preference-Applied", b"respond-async")
 
 
@@ -164,5 +163,5 @@ def _build_receipt(message: OutboundCall, acceptance: Acceptance | Problem) -> H
     """Return 202 with the URL of the job's result, or the error if the job was not accepted."""
     if isinstance(acceptance, Problem):
         return acceptance.as_response()
-    location = (b"Location", (REQUESTS_PATH + message.id).encode())
+    location = (b"Location", b"/v1/jobs/%b/result" % message.id.encode())
     return accepted_response(message.id, message.route.topic, location, ASYNC_APPLIED_HEADER)

@@ -6,9 +6,19 @@ from msgspec.structs import astuple
 
 from meshq.core.job_limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS
 from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, MAX_OUTAGE_SECONDS, SUCCESSOR_GRACE_MS
-from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
+from meshq.core.jobs import (
+    CHANGE_TAG_LENGTH,
+    CURSOR_TIME_DIGITS,
+    FINISHED_STATES,
+    NO_MAJOR,
+    NO_PERCENT,
+    RUN_DIGITS,
+    JobRecord,
+)
 
-JOB_SCRIPTS = ("update_jobs", "scan_jobs")
+JOB_SCRIPTS = ("update_jobs", "scan_jobs", "announce_results")
+MAX_CHANGE_ENTRIES = 256
+"""The length of a history's stream of changes. An entry covers one batch of writes, so this lasts about 1 s under load."""
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path")
 _ARRAY_HEADER_BYTES = 3
 """The size of the header of a MessagePack array with 16 or more items."""
@@ -33,6 +43,8 @@ def build_job_prelude() -> str:
     """
     fields = JobRecord.__struct_fields__
     constants = {name.upper(): index for index, name in enumerate(fields, start=1)} | {
+        "CHANGE_TAG_LENGTH": CHANGE_TAG_LENGTH,
+        "MAX_CHANGE_ENTRIES": MAX_CHANGE_ENTRIES,
         "CLOCK_TOLERANCE_MS": CLOCK_TOLERANCE_MS,
         "CURSOR_TIME_DIGITS": CURSOR_TIME_DIGITS,
         "KEY_TTL_MS": KEY_TTL_MS,

@@ -8,6 +8,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
     jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing
     jobs:{<service>/<caller>}:waiting       the index of the limited and delayed jobs (count_waiting_jobs.lua)
+    jobs:{<service>/<caller>}:changes       a stream of the latest changes, for waiters (job_changes.lua)
     cancelled:{<service>}:parents           the cancelled jobs whose children the service has yet to cancel
     {quota}:jobs                            the size of every history (report_history.lua)
 
@@ -39,6 +40,7 @@ from meshq.core.jobs import (
     build_listing,
     format_cursor_time,
 )
+from meshq.core.protocol.job_ids import is_job_between
 from meshq.interfaces import StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
 
@@ -118,7 +120,9 @@ class RedisJobHistory:
         """
         history = f"{service}/{caller}"
         share = self._share_by_history.get(history, self._initial_share)
-        keys = [self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps", "waiting")]
+        keys = [
+            self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps", "waiting", "changes")
+        ]
         encoded_updates = msgspec.msgpack.encode(dict(updates))
         args = (self._record_prefix(history), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
         ((size, records_for_writer),) = await self._batcher.call("update_jobs", history, keys, args)
@@ -159,6 +163,21 @@ class RedisJobHistory:
         history = f"{service}/{caller}"
         (value,) = await self._batcher.call("get", history, [self.get_record_key(service, caller, job_id)])
         return decode_job_record(value) if value else None
+
+    async def find(self, caller: str, job_id: str) -> Job | None:
+        for history in await self._list_histories(JobQuery(caller=caller)):
+            service, _, _ = history.partition("/")
+            if is_job_between(job_id, caller, service) and (record := await self.get(service, caller, job_id)):
+                return Job(job_id, service, caller, record)
+        return None
+
+    def announce_result(self, service: str, caller: str, job_id: str) -> None:
+        """Notify the job's waiters. The result's own function cannot, because it runs in another hash slot."""
+        keys = [self.get_changes_key(service, caller)]
+        self._batcher.call_nowait("announce_results", f"{service}/{caller}", keys, (job_id,))
+
+    def get_changes_key(self, service: str, caller: str) -> str:
+        return self._history_key(f"{service}/{caller}", "changes")
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
         """Return the newest matching jobs of all histories. An unreadable history is reported as a gap."""

@@ -114,7 +114,8 @@ def _read_sources() -> Iterator[tuple[str, str]]:
         prelude = sources.pop("common")
         quota_prelude = sources.pop("quota", "")
         sources |= {name: quota_prelude + sources[name] for name in QUOTA_SCRIPTS if name in sources}
-        sources |= {name: build_job_prelude() + sources[name] for name in JOB_SCRIPTS if name in sources}
+        job_prelude = build_job_prelude() + sources.pop("job_changes", "")
+        sources |= {name: job_prelude + sources[name] for name in JOB_SCRIPTS if name in sources}
         if "use_allowances" in sources:
             sources["use_allowances"] = build_limit_prelude() + sources["use_allowances"]
         sources |= {alias: sources[name] for alias, name in ALIASES.items() if name in sources}

@@ -54,11 +54,14 @@ from meshq.core.delivery.idempotency import (
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
+from meshq.core.jobs import Job, JobChanges, JobListing, JobQuery, JobRecord, JobState, WaitingJobs
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
-from meshq.registry.redis.connection import RedisEndpoint
+from meshq.registry.redis.connection import RedisCommand, RedisEndpoint, limit_call
+from meshq.registry.redis.errors import REDIS_ERRORS
+from meshq.registry.redis.job_prelude import MAX_CHANGE_ENTRIES
 from meshq.registry.redis.jobs import QUOTA_HASH_TAG, RedisJobHistory
+from meshq.registry.redis.scripts import MAX_BLOCKING_READ_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -117,6 +120,9 @@ class RedisStore:
     ) -> None:
         self._batcher = RedisBatcher(endpoint, timeout)
         self._large_value_batcher = RedisBatcher(endpoint, timeout * LARGE_VALUE_TIMEOUT_FACTOR)
+        self._endpoint = endpoint
+        self._timeout = timeout
+        self._blocking_connection = endpoint.connect(timeout)
         self._large_value_lock = asyncio.Lock()
         self._key_prefix = f"meshq:{mesh}"
         self._retention_limits = retention or RetentionLimits()
@@ -129,6 +135,7 @@ class RedisStore:
     async def close(self) -> None:
         await self._batcher.close()
         await self._large_value_batcher.close()
+        await self._blocking_connection.close()
 
     async def claim_key(
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
@@ -281,6 +288,7 @@ class RedisStore:
             self._release_quota(granted, caller)
         if outcome == b"full":
             raise StoreFullError(FULL_MESSAGE)
+        self.jobs.announce_result(callee, caller, message_id)
 
     async def extend_results(self, caller: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         if count := len(message_ids):
@@ -316,6 +324,30 @@ class RedisStore:
 
     async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
         return await self.jobs.count_waiting(query, now_ms)
+
+    async def find_job(self, caller: str, job_id: str) -> Job | None:
+        return await self.jobs.find(caller, job_id)
+
+    async def wait_for_job_changes(self, service: str, caller: str, cursor: str) -> JobChanges:
+        key = self.jobs.get_changes_key(service, caller)
+        block_ms = _to_ms(MAX_BLOCKING_READ_SECONDS)
+        args = ("XREAD", "COUNT", MAX_CHANGE_ENTRIES, "BLOCK", block_ms, "STREAMS", key, cursor or "0-0")
+        timeout = MAX_BLOCKING_READ_SECONDS + self._timeout
+        try:
+            async with limit_call(self._endpoint, timeout):
+                (streams,) = await self._blocking_connection.execute([RedisCommand(key, args)])
+            if isinstance(streams, Exception):
+                raise streams
+        except REDIS_ERRORS as error:
+            raise StoreUnavailableError(self._endpoint.describe_error(error, timeout)) from error
+        outcomes: list[str] = []
+        others: list[str] = []
+        for _, entries in streams or ():
+            for entry_id, fields in entries:
+                outcomes += fields.get(b"outcomes", b"").decode("latin-1").split()
+                others += fields.get(b"others", b"").decode("latin-1").split()
+                cursor = entry_id.decode()
+        return JobChanges(outcomes, others, cursor)
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
         return await self.jobs.pop_cancelled_parents(service, max_count)

@@ -91,8 +91,8 @@ INITIAL_BACKOFF_SECONDS = 0.05
 """The first delay between connection attempts. It doubles after each attempt, with 50 % jitter."""
 MAX_BACKOFF_SECONDS = 2.0
 
-MAX_CONCURRENT_POLLS = 100
-"""Maximum number of long-running jobs whose results are polled concurrently, each once per second."""
+MAX_HELD_REQUESTS = 2000
+"""The number of requests that may wait for jobs. It leaves half of the link's capacity for other requests."""
 
 CONNECT_WARNING_DELAY_SECONDS = 3.0
 """Delay before logging that the app is waiting for its sidecar. Otherwise a manually started app would hang silently
@@ -180,9 +180,7 @@ class Transport:
     def __init__(self, address: SidecarAddress, connection_factory: Callable[[], SidecarConnection]) -> None:
         self.ref_count = 0
         """The number of open `async with mesh` blocks that use this transport."""
-        self.result_poll_semaphore = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
-        """Limits concurrent polls for results, so that many awaited jobs cannot overload the sidecar.
-        """
+        self.held_request_semaphore = asyncio.Semaphore(MAX_HELD_REQUESTS)
         self._address = address
         self._connection_factory = connection_factory
         self._connection: SidecarConnection | None = None

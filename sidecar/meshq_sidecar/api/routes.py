@@ -19,10 +19,10 @@ from meshq.core.http import (
 from meshq.interfaces import HttpExchange, HttpHandler
 from meshq.link.frames import PATH as LINK_PATH
 from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
+from meshq_sidecar.api.aliases import PATH_PREFIXES as ALIAS_PREFIXES
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
+from meshq_sidecar.api.jobs import PATH as JOBS_PATH
 from meshq_sidecar.api.probes import Checks
-from meshq_sidecar.api.progress import MESSAGES_PATH_PREFIX as MESSAGES_PATH
-from meshq_sidecar.api.requests import REQUESTS_PATH_PREFIX as REQUESTS_PATH
 from meshq_sidecar.api.services import PATH as SERVICES_PATH
 from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS_PATH
 
@@ -31,7 +31,7 @@ SELF_PATH = b"/v1/self"
 RouteHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of one route. It receives the exchange, the parsed headers, and the target including the query."""
 
-_CSRF_PROTECTED_PATHS = (SELF_PATH, SUBSCRIPTIONS_PATH, REQUESTS_PATH, MESSAGES_PATH)
+_CSRF_PROTECTED_PATHS = (SELF_PATH, SUBSCRIPTIONS_PATH, JOBS_PATH, *ALIAS_PREFIXES)
 """Paths whose requests can change the sidecar's state, and therefore need CSRF protection.
 
 The paths for calling services and publishing events do not need it.
@@ -49,8 +49,8 @@ class ApiRouter:
 
     has_api_token: bool
     """Whether MESHQ_API_TOKEN is set. If so, the token is checked before a request reaches this router."""
-    requests_handler: RouteHandler
-    progress_handler: RouteHandler
+    jobs_handler: RouteHandler
+    alias_handler: RouteHandler
     publish_handler: RouteHandler
     subscriptions_handler: RouteHandler
     services_handler: RouteHandler
@@ -90,10 +90,10 @@ class ApiRouter:
                 )
         if path.startswith(PUBLISH_PREFIX):
             self.publish_handler(exchange, parsed_headers, target)
-        elif path.startswith(REQUESTS_PATH):
-            self.requests_handler(exchange, parsed_headers, target)
-        elif path.startswith(MESSAGES_PATH):
-            self.progress_handler(exchange, parsed_headers, target)
+        elif path == JOBS_PATH or path.startswith(JOBS_PATH + b"/"):
+            self.jobs_handler(exchange, parsed_headers, target)
+        elif path.startswith(ALIAS_PREFIXES):
+            self.alias_handler(exchange, parsed_headers, target)
         elif path == SUBSCRIPTIONS_PATH or path.startswith(SUBSCRIPTIONS_PATH + b"/"):
             self.subscriptions_handler(exchange, parsed_headers, target)
         elif path.startswith(SERVICES_PATH + b"/"):
@@ -102,8 +102,8 @@ class ApiRouter:
             self._dispatch(path, exchange, parsed_headers, target)
         else:
             hint = (
-                "the API is under /v1/: services, self, link, publish/<event>, subscriptions, requests/<id>, "
-                "messages/<id>/progress; calls go to /v1/call/<service>[@<selector>]/<path>"
+                "the API is under /v1/: services, self, link, publish/<event>, subscriptions, jobs; "
+                "calls go to /v1/call/<service>[@<selector>]/<path>"
             )
             exchange.respond(not_found_response(hint))
 

@@ -9,6 +9,7 @@ from functools import lru_cache, partial
 
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import should_deduplicate
+from meshq.core.delivery.results import OUTCOME_HEADER_PREFIXES
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.labels import split_labels
@@ -144,7 +145,7 @@ class AppClient:
             self._on_unversioned_call(source.topic)
         headers = self._build_headers(request, source, message.sender)
         if source.holds_callbacks:  # this sidecar built the callback request, so its mesh headers are trusted
-            headers += [(name, value) for name, value in request.headers if name.lower().startswith(b"meshq-request-")]
+            headers += [pair for pair in request.headers if pair[0].lower().startswith(OUTCOME_HEADER_PREFIXES)]
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path

@@ -23,15 +23,13 @@ from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq_sidecar.inbound.layers.jobs import ChildKey, TrackedJob
-from meshq_sidecar.inbound.parents import Child, parent_requeued_response
+from meshq_sidecar.inbound.parents import FOLLOW_INTERVAL_SECONDS, Child, parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
-
-FOLLOW_INTERVAL_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class AdoptChildren:
-    """Middleware for outbound jobs: `inner` sends the job. `get_outcome` returns the response of a job's status URL."""
+    """Middleware for outbound jobs: `inner` sends the job. `get_outcome` returns a job's result."""
 
     service: str
     store: Store
@@ -73,7 +71,6 @@ class AdoptChildren:
         """Let the parent wait during a send with `wait=N`, and return the response once it has resumed."""
         response = asyncio.ensure_future(sending)
         try:
-            # Follow repeatedly, because the outcome of another child ends the wait.
             while not response.done():
                 await self.get_receiver().parents.follow(child)
                 await asyncio.wait([response], timeout=FOLLOW_INTERVAL_SECONDS)

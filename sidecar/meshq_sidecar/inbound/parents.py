@@ -25,6 +25,8 @@ from meshq_sidecar.inbound.lease import Lease
 
 MAX_RESUME_SECONDS = 5.0
 """How long a request is held while its parent waits for its permits and a slot."""
+FOLLOW_INTERVAL_SECONDS = 0.5
+"""How often a held request renews its parent's wait, which the outcome of another child may have ended."""
 PERMIT_POLL_SECONDS = 0.25
 MAX_EXTENSION_INTERVAL_SECONDS = 60.0
 MAX_RESULTS_PER_EXTENSION = 500

@@ -399,7 +399,7 @@ async def test_sdk_wait_uses_neither_the_timeout_nor_the_lifetime_of_results(siz
 
 
 async def test_sdk_parent_does_not_time_out_while_other_jobs_use_all_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_CONCURRENT_POLLS", 0)
+    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_HELD_REQUESTS", 0)
     documents = Service("documents")
     finished_attempts = []
 

@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from meshq_sidecar.api import requests
+from meshq_sidecar.outbound import sent_jobs
 from tests.support.harness import Harness, Pod, Response
 
 HOUR = 3600
@@ -198,7 +198,7 @@ async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> Non
 async def test_accepted_calls_are_recorded_in_batches_by_service(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "FLUSH_BATCH_SIZE", 4)
+    monkeypatch.setattr(sent_jobs, "FLUSH_BATCH_SIZE", 4)
     _, checkout = await start_pods(harness)
     await harness.start("stock")
     services = ["orders", "stock"] * 3
@@ -234,8 +234,8 @@ async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_repor
 async def test_number_of_accepted_calls_kept_in_memory_is_limited(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "MAX_UNWRITTEN_JOBS", 2)
-    monkeypatch.setattr(requests, "MAX_REMEMBERED_CALLEES", 1)
+    monkeypatch.setattr(sent_jobs, "MAX_UNWRITTEN_JOBS", 2)
+    monkeypatch.setattr(sent_jobs, "MAX_REMEMBERED_CALLEES", 1)
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("store"):

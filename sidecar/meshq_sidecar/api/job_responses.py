@@ -1,0 +1,91 @@
+"""The two representations of a job: its JSON resource, and its result."""
+
+from typing import Any
+from zlib import crc32
+
+from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.results import CANCELLED_REASON, as_result_response, get_result_blob, make_cancelled_result
+from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpResponse, json_response, problem_response
+from meshq.core.jobs import Job, describe_job
+from meshq.core.labels import split_labels
+from meshq.interfaces import BlobError, BlobMissingError, BlobUnavailableError
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq_sidecar.outbound.sent_jobs import SentJob, decode_result
+
+
+def describe(job: SentJob, now_ms: int) -> dict[str, Any]:
+    """Return the JSON resource of a job whose record has been read."""
+    assert job.record is not None
+    return describe_job(Job(job.id, job.callee, job.caller, job.record), now_ms)
+
+
+def get_index(job: SentJob, now_ms: int) -> str:
+    """Return a number that changes with the job's resource."""
+    return str(crc32(repr(describe(job, now_ms)).encode()))
+
+
+def resource_response(job: SentJob, now_ms: int) -> HttpResponse:
+    if job.record is None:
+        detail = "the job was accepted, but Redis is unavailable or has lost its state: retry shortly"
+        return Problem(Code.UNAVAILABLE, detail).as_response()
+    response = json_response(describe(job, now_ms))
+    response.headers.append((b"Meshq-Index", get_index(job, now_ms).encode()))
+    return response
+
+
+def describe_pending(job: SentJob, now_ms: int) -> dict[str, Any]:
+    """Return the body that stands in for the result of an unfinished job."""
+    body = {"id": job.id, "status": "pending"}
+    if job.record is None:
+        return body
+    return body | job.record.describe(now_ms) | {"labels": split_labels(job.record.labels)}
+
+
+async def result_response(job: SentJob, claim_check: ClaimCheck, now_ms: int) -> HttpResponse:
+    """Return the app's response, or say why there is none. A body from the object store is the response's `stream`."""
+    if not job.is_finished:
+        response = json_response(describe_pending(job, now_ms), 202)
+        response.headers.extend([(b"Retry-After", b"1"), (b"Meshq-Request-Status", b"pending")])
+        return response
+    stored = job.outcome
+    if stored is None:
+        return _cancelled_response(job.id)
+    if stored.expired:
+        detail = "the job's result is no longer stored: it is older than MESHQ_RESULT_TTL"
+        return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
+    if stored.status is not None:  # only the HTTP status was kept
+        return _not_stored_response(stored.status)
+    assert stored.result is not None
+    result = decode_result(stored.result)
+    if result.failure_reason == CANCELLED_REASON:
+        return _cancelled_response(job.id)
+    response = as_result_response(result, "GET")
+    if (blob := get_result_blob(result)) is None:
+        return response
+    try:
+        return response._replace(stream=await claim_check.open_result(blob, job.callee, job.id))
+    except BlobMissingError:
+        detail = "the job's result is missing from the object store: check MESHQ_BLOB_URL of both services"
+        return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
+    except BlobError as error:
+        code = Code.UNAVAILABLE if isinstance(error, BlobUnavailableError) else Code.BAD_GATEWAY
+        return Problem(code, f"cannot read the job's result: {error}").as_response()
+
+
+def _cancelled_response(job_id: str) -> HttpResponse:
+    return as_result_response(make_cancelled_result(job_id), "GET")
+
+
+def _not_stored_response(status: int) -> HttpResponse:
+    detail = f"the app returned {status}, but the response was not stored: it was too large, or the store was full"
+    response = Problem(Code.RESPONSE_NOT_STORED, detail).as_response()
+    response.headers.append((b"Meshq-Request-Status", b"done" if is_completed(status) else b"failed"))
+    response.headers.append((b"Meshq-Job-State", b"succeeded" if is_completed(status) else b"failed"))
+    response.headers.append((b"Meshq-Request-Code", b"%d" % status))
+    return response
+
+
+def unknown_job_response(job_id: str) -> HttpResponse:
+    detail = f"this service has sent no job with the ID {job_id[:64]!r}, or its record has expired or was lost"
+    return problem_response(404, "No such job", detail)

@@ -1,0 +1,232 @@
+"""Reads a job for a client: at once, after a wait, or as a stream of changes.
+
+A waiter is notified, and polling only covers a lost notification. If the waiter is the job's parent, it frees its slot
+meanwhile, and learns of the outcome only once it has the slot back (`inbound.parents`).
+"""
+
+import json
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpResponse
+from meshq.core.jobs import JobRecord
+from meshq.core.streams import BodyStream
+from meshq.interfaces import Clock, StoreUnavailableError
+from meshq.runtime.streams import wait_writable
+from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.api.job_responses import get_index
+from meshq_sidecar.inbound.parents import FOLLOW_INTERVAL_SECONDS, Child, Parents
+from meshq_sidecar.outbound.job_notifications import STORE_RETRY_SECONDS, JobNotifications, Listener
+from meshq_sidecar.outbound.sent_jobs import SentJob, SentJobs, as_running
+
+POLL_SECONDS = 5.0
+"""How often a waiter reads its job without a notification."""
+MAX_WAITERS = 10_000
+"""The number of held requests and event streams, beyond which a request is answered at once."""
+MAX_EVENT_STREAMS = 1000
+EVENT_KEEPALIVE_SECONDS = 15.0
+"""The interval of comments in an idle event stream, which keep proxies from closing it (HTML Standard, section 9.2.7)."""
+_KEEPALIVE_COMMENT = b":\n\n"
+
+DescribeJob = Callable[[SentJob, int], dict[str, Any]]
+"""Returns the data of an event, given a job with its record, and the mesh time."""
+
+
+class JobRead(Struct, frozen=True, kw_only=True):
+    """A client's request to read a job."""
+
+    job_id: str
+    needs_record: bool = False
+    """Whether the client wants the job's resource, and not its result."""
+    parent_id: str = ""
+    """The running job that makes the request, if the client names it."""
+    held_until: float | None = None
+    """The monotonic time at which `Prefer: wait` expires."""
+    index: str = ""
+    """The `Meshq-Index` that the client has seen. With it, any change ends the wait."""
+    keeps_waiting: bool = False
+    """Whether a parent will ask again, and so needs no slot if its child is unfinished."""
+
+
+class ParentRequeuedError(Exception):
+    """The job that waits for the requested one is being returned to its queue."""
+
+
+class JobWaits:
+    """The requests that wait for jobs. `get_parents` returns the running jobs that may be making them."""
+
+    def __init__(
+        self, jobs: SentJobs, notifications: JobNotifications, clock: Clock, get_parents: Callable[[], Parents]
+    ) -> None:
+        self._jobs = jobs
+        self._notifications = notifications
+        self._clock = clock
+        self._get_parents = get_parents
+        self._event_streams: set[BodyStream] = set()
+        self._is_draining = False
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._notifications.close()
+
+    def drain(self) -> None:
+        """End the present and future waits and event streams, so that they do not delay a shutdown."""
+        self._is_draining = True
+        self._notifications.notify_all()
+        for stream in list(self._event_streams):
+            stream.abort("the sidecar is stopping")
+
+    @property
+    def can_hold(self) -> bool:
+        return not self._is_draining and self._notifications.listener_count < MAX_WAITERS
+
+    async def read(self, request: JobRead) -> SentJob | None:
+        """Return the job as this client may see it, or None if it is unknown.
+
+        Raises:
+            ParentRequeuedError: The client must stop waiting.
+            StoreUnavailableError: As for `SentJobs.read`.
+        """
+        if request.held_until is None:
+            return await self._poll(request)
+        with self._notifications.listen(request.job_id, wants_progress=bool(request.index)) as listener:
+            job = await self._read(request)
+            while job is not None and not self._ends_wait(request, job):
+                remaining_seconds = request.held_until - self._clock.monotonic()
+                if remaining_seconds <= 0:
+                    break
+                await self._wait_for_change(request, job, listener, remaining_seconds)
+                job = await self._read(request)
+        child = self._find_child(request)
+        if child is None or not child.parent.is_waiting or (request.keeps_waiting and _is_pending(job)):
+            return job
+        job = self._withhold(child, job)
+        while not await child.parent.try_resume():
+            if request.keeps_waiting:
+                return job
+        child.poll_count = 0
+        return await self._read(request)
+
+    def _ends_wait(self, request: JobRead, job: SentJob) -> bool:
+        if job.is_finished or self._is_draining:
+            return True
+        return bool(request.index) and job.record is not None and get_index(job, self._clock.mesh_ms()) != request.index
+
+    async def _poll(self, request: JobRead) -> SentJob | None:
+        """Read a job once. A parent's first poll is no wait, because its handler may work afterwards."""
+        child = self._find_child(request)
+        if child is None:
+            return await self._read(request)
+        child.poll_count += 1
+        job = await self._read(request)
+        if _is_pending(job):
+            if child.poll_count > 1:
+                await self._get_parents().follow(child)
+            if child.parent.is_requeued:
+                raise ParentRequeuedError
+            return job
+        if not child.parent.is_waiting:
+            return job
+        job = self._withhold(child, job)
+        return await self._read(request) if await child.parent.try_resume() else job
+
+    async def try_end_wait(self, request: JobRead) -> bool:
+        """Return whether the job's parent may continue without the outcome. If not, it must ask again."""
+        child = self._find_child(request)
+        if child is None or child.parent.is_aborted:
+            return True
+        child.poll_count = 0  # so that a poll that is still in progress does not start the wait again
+        return await child.parent.try_resume()
+
+    async def open_stream(self, request: JobRead, describe: DescribeJob) -> HttpResponse | None:
+        """Return a stream of server-sent events, or None if the job is unknown. Raises `StoreUnavailableError`."""
+        request = replace(request, needs_record=True)
+        job = await self._read(request)
+        if job is None:
+            child = self._find_child(request)
+            while child is not None and child.parent.is_waiting:
+                await child.parent.try_resume()
+            return None
+        if len(self._event_streams) >= MAX_EVENT_STREAMS:
+            return Problem(Code.OVERLOADED, "too many jobs are being streamed: poll instead").as_response()
+        stream = BodyStream()
+        self._event_streams.add(stream)
+        task = self._tasks.start(self._write_events(request, job, stream, describe), "stream the state of a job")
+        stream.add_done_callback(lambda _: task.cancel())
+        task.add_done_callback(lambda _: self._event_streams.discard(stream))
+        headers = [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store")]
+        return HttpResponse(200, headers, stream=stream)
+
+    async def _write_events(
+        self, request: JobRead, job: SentJob | None, stream: BodyStream, describe: DescribeJob
+    ) -> None:
+        last_event = b""
+        keepalive_at = 0.0
+        try:
+            with self._notifications.listen(request.job_id, wants_progress=True) as listener:
+                listener.notified.set()  # the job may have changed since it was read
+                while await wait_writable(stream) and job is not None:
+                    child = self._find_child(request)
+                    if job.is_finished and child is not None and not await child.parent.try_resume():
+                        job = self._withhold(child, job)
+                        listener.notified.set()
+                    event = last_event
+                    if job.record is not None:
+                        event = b"data: %b\n\n" % json.dumps(describe(job, self._clock.mesh_ms())).encode()
+                    if event != last_event or self._clock.monotonic() >= keepalive_at:
+                        stream.write(_KEEPALIVE_COMMENT if event == last_event else event)
+                        last_event = event
+                        keepalive_at = self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
+                    if job.is_finished:
+                        stream.end()
+                    if job.is_finished or self._is_draining:
+                        return
+                    await self._wait_for_change(request, job, listener, timeout=math.inf)
+                    job = replace(job, record=None)
+                    with suppress(StoreUnavailableError):  # the stream continues when the store is back
+                        job = await self._read(request)
+        except ParentRequeuedError:
+            return
+        finally:
+            stream.abort("the job's state is no longer available from this sidecar")  # a new request gets the error
+
+    async def _wait_for_change(self, request: JobRead, job: SentJob, listener: Listener, timeout: float) -> None:
+        """Wait until the unfinished job should be read again. Raises `ParentRequeuedError`."""
+        timeout = min(timeout, STORE_RETRY_SECONDS if job.record is None else POLL_SECONDS)
+        child = self._find_child(request)
+        if child is None:
+            await self._notifications.wait(listener, job.callee, timeout)
+            return
+        steps = math.ceil(timeout / FOLLOW_INTERVAL_SECONDS)
+        for _ in range(steps):
+            await self._get_parents().follow(child)
+            if child.parent.is_requeued:
+                raise ParentRequeuedError
+            if await self._notifications.wait(listener, job.callee, timeout / steps):
+                return
+
+    async def _read(self, request: JobRead) -> SentJob | None:
+        read = self._jobs.read_with_record if request.needs_record else self._jobs.read
+        job = await read(request.job_id)
+        if job is not None and not job.is_finished and job.record is not None and job.record.parent:
+            self._get_parents().on_pending_child(job.id, job.callee, job.record)
+        return job
+
+    def _withhold(self, child: Child, job: SentJob | None) -> SentJob:
+        """Show a child as running, because its parent may not continue yet. This also frees the memory of its result."""
+        record = JobRecord() if job is None or job.record is None else job.record
+        return SentJob(id=child.id, caller=self._jobs.service, callee=child.service, record=as_running(record))
+
+    def _find_child(self, request: JobRead) -> Child | None:
+        return self._get_parents().find_child(request.job_id, request.parent_id)
+
+
+def _is_pending(job: SentJob | None) -> bool:
+    return job is not None and not job.is_finished

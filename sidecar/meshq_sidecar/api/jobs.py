@@ -1,0 +1,250 @@
+"""`/v1/jobs`: the jobs that this service has sent, with their results, and the progress of those that it runs."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
+from urllib.parse import parse_qsl
+
+from meshq.core.errors import Code, Problem
+from meshq.core.http import (
+    READ_METHODS,
+    HttpRequest,
+    HttpResponse,
+    SplitHeaders,
+    conflict_response,
+    get_header,
+    json_response,
+    method_not_allowed_response,
+    not_found_response,
+)
+from meshq.core.protocol.call import get_server_wait_seconds, parse_deadline_header, parse_prefer, parse_timeout_header
+from meshq.core.protocol.message import is_valid_message_id
+from meshq.core.protocol.wire import DecodeError
+from meshq.interfaces import Clock, HttpExchange, StoreFullError, StoreUnavailableError
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.jobs import CancelOutcome
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq_sidecar.api.job_listing import list_jobs, parse_job_query
+from meshq_sidecar.api.job_responses import describe, resource_response, result_response, unknown_job_response
+from meshq_sidecar.api.job_waits import MAX_WAITERS, DescribeJob, JobRead, JobWaits, ParentRequeuedError
+from meshq_sidecar.api.progress import report_progress
+from meshq_sidecar.inbound.parents import parent_requeued_response
+from meshq_sidecar.inbound.receiver import Receiver
+from meshq_sidecar.outbound.job_notifications import STORE_RETRY_SECONDS
+from meshq_sidecar.outbound.sent_jobs import SentJobs
+
+PATH = b"/v1/jobs"
+_METHODS_BY_SUBRESOURCE = {
+    "": (*READ_METHODS, b"DELETE"),
+    "result": READ_METHODS,
+    "progress": (b"PUT",),
+    "wait": (b"DELETE",),
+}
+
+_Operation = Callable[[], Awaitable[HttpResponse]]
+
+
+class Format(NamedTuple):
+    """The parts of a response that the paths in `aliases` present differently."""
+
+    describe_event: DescribeJob = describe
+    adapt_response: Callable[[HttpResponse], HttpResponse] = lambda response: response
+
+
+_DEFAULT_FORMAT = Format()
+
+
+class JobsApi:
+    """Handles `/v1/jobs`. `ApiRouter` authorizes the requests that change something before they reach this class."""
+
+    def __init__(
+        self,
+        jobs: SentJobs,
+        waits: JobWaits,
+        clock: Clock,
+        claim_check: ClaimCheck,
+        get_receiver: Callable[[], Receiver],
+    ) -> None:
+        self._jobs = jobs
+        self._waits = waits
+        self._clock = clock
+        self._claim_check = claim_check
+        self._get_receiver = get_receiver
+        self._store_waiter_count = 0
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def handle(
+        self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes, format: Format = _DEFAULT_FORMAT
+    ) -> None:
+        """Handle a request for `/v1/jobs` or a path below it.
+
+        Raises:
+            ProblemError: A header, a parameter or the body is invalid.
+        """
+        request = exchange.request
+        path, _, query = target.removeprefix(PATH).decode("latin-1").partition("?")
+        job_id, _, subresource = path.removeprefix("/").partition("/")
+        methods = _METHODS_BY_SUBRESOURCE.get(subresource) if path else READ_METHODS
+        if methods is None:
+            exchange.respond(not_found_response("a job has the paths /v1/jobs/<id>, <id>/result and <id>/progress"))
+        elif request.method not in methods:
+            allowed = b", ".join(methods)
+            exchange.respond(method_not_allowed_response(allowed, f"this path allows only {allowed.decode()}"))
+        elif subresource == "progress":
+            exchange.respond(report_progress(self._get_receiver(), job_id, request.body or b""))
+        elif not path:
+            listing = partial(list_jobs, self._jobs, self._clock, parse_job_query(query, self._jobs.service))
+            self._start(exchange, parsed_headers, listing, format)
+        elif not is_valid_message_id(job_id):
+            exchange.respond(unknown_job_response(job_id))
+        else:
+            operation = self._select_operation(request, job_id, subresource, query, format)
+            self._start(exchange, parsed_headers, operation, format, job_id)
+
+    def _select_operation(
+        self, request: HttpRequest, job_id: str, subresource: str, query: str, format: Format
+    ) -> _Operation:
+        parameters = dict(parse_qsl(query))
+        wait_seconds = _get_wait_seconds(request) if self._waits.can_hold else 0
+        read = JobRead(
+            job_id=job_id,
+            needs_record=not subresource,
+            parent_id=parameters.get("parent", ""),
+            held_until=self._clock.monotonic() + wait_seconds if wait_seconds else None,
+            index=parameters.get("index", ""),
+            keeps_waiting=parameters.get("keepWaiting") == "true",
+        )
+        if subresource == "wait":
+            return partial(self._end_wait, read)
+        if request.method == b"DELETE":
+            return partial(self._cancel, job_id)
+        if _asks_for_events(request):
+            return partial(self._stream, read, format.describe_event)
+        return partial(self._read, read, wait_seconds)
+
+    async def get_result(self, job_id: str) -> HttpResponse:
+        """Return the response to `GET /v1/jobs/<job_id>/result`, without treating anyone as the job's parent.
+
+        Raises:
+            StoreUnavailableError: The store is unavailable, and this sidecar did not accept the job itself.
+        """
+        job = await self._jobs.read(job_id)
+        if job is None:
+            return unknown_job_response(job_id)
+        return await result_response(job, self._claim_check, self._clock.mesh_ms())
+
+    async def get_result_or_events(self, job_id: str, request: HttpRequest) -> HttpResponse:
+        """Return `get_result`, or a stream of server-sent events if the request asks for one."""
+        if _asks_for_events(request):
+            return await self._stream(JobRead(job_id=job_id), describe)
+        return await self.get_result(job_id)
+
+    async def _read(self, read: JobRead, wait_seconds: int) -> HttpResponse:
+        job = await self._waits.read(read)
+        if job is None:
+            return unknown_job_response(read.job_id)
+        if read.needs_record:
+            response = resource_response(job, self._clock.mesh_ms())
+        else:
+            response = await result_response(job, self._claim_check, self._clock.mesh_ms())
+        if wait_seconds:
+            response.headers.append((b"Preference-Applied", b"wait=%d" % wait_seconds))
+        return response
+
+    async def _stream(self, read: JobRead, describe_event: DescribeJob) -> HttpResponse:
+        return await self._waits.open_stream(read, describe_event) or unknown_job_response(read.job_id)
+
+    async def _end_wait(self, read: JobRead) -> HttpResponse:
+        if await self._waits.try_end_wait(read):
+            return HttpResponse(204, headers=[])
+        return json_response({"waiting": True}, 202)
+
+    async def _cancel(self, job_id: str) -> HttpResponse:
+        match await self._jobs.cancel(job_id):
+            case None:
+                return unknown_job_response(job_id)
+            case CancelOutcome.FINISHED:
+                return conflict_response("the job has finished and cannot be cancelled")
+            case CancelOutcome.REQUESTED:
+                return json_response({"id": job_id, "status": "pending", "cancelRequested": True}, 202)
+            case CancelOutcome.CANCELLED:
+                return HttpResponse(204, headers=[])
+
+    def _start(
+        self,
+        exchange: HttpExchange,
+        parsed_headers: SplitHeaders,
+        operation: _Operation,
+        format: Format,
+        job_id: str = "",
+    ) -> None:
+        request = exchange.request
+        timeout_ms = parse_timeout_header(parsed_headers.control_headers)
+        deadline_ms = parse_deadline_header(parsed_headers.control_headers)
+        is_read = request.method in READ_METHODS
+        store_wait_seconds = get_server_wait_seconds(timeout_ms, deadline_ms, self._clock.mesh_ms())
+        if is_read and timeout_ms is None and not _asks_for_events(request):  # a client that polls will ask again
+            store_wait_seconds = _get_wait_seconds(request)
+        disconnected = asyncio.Event()
+        operation = partial(self._wait_for_store, operation, store_wait_seconds, disconnected)
+        task = self._tasks.start(self._respond(exchange, operation, format, job_id), "handle /v1/jobs")
+        # A cancellation that has begun is completed, even if its client has gone.
+        exchange.on_disconnect(task.cancel if is_read else disconnected.set)
+
+    async def _wait_for_store(
+        self, operation: _Operation, wait_seconds: float, disconnected: asyncio.Event
+    ) -> HttpResponse:
+        """Repeat an idempotent operation while the store is unreachable.
+
+        Raises:
+            StoreUnavailableError: The time has passed, the client has disconnected, too many requests are waiting, or
+                the store is full.
+        """
+        deadline = self._clock.monotonic() + wait_seconds
+        while True:
+            try:
+                return await operation()
+            except StoreFullError:
+                raise
+            except StoreUnavailableError:
+                remaining_seconds = deadline - self._clock.monotonic()
+                if remaining_seconds <= 0 or self._store_waiter_count >= MAX_WAITERS:
+                    raise
+                self._store_waiter_count += 1
+                try:
+                    await wait_for_event(disconnected, min(STORE_RETRY_SECONDS, remaining_seconds))
+                finally:
+                    self._store_waiter_count -= 1
+                if disconnected.is_set() or remaining_seconds <= STORE_RETRY_SECONDS:
+                    raise
+
+    async def _respond(self, exchange: HttpExchange, operation: _Operation, format: Format, job_id: str) -> None:
+        try:
+            response = format.adapt_response(await operation())
+        except ParentRequeuedError:
+            response = parent_requeued_response()
+        except StoreUnavailableError as store_error:
+            detail = f"the registry server, which stores job results, is unavailable: {store_error}"
+            response = Problem(Code.UNAVAILABLE, detail).as_response()
+        except DecodeError as error:
+            response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
+        if response.stream is not None and not exchange.accepts_stream:
+            response.stream.cancel()
+            detail = "the response must be streamed, and this client cannot receive a stream: upgrade the SDK"
+            response = Problem(Code.TOO_LARGE, detail).as_response()
+        if job_id and get_header(response.headers, b"meshq-message-id") is None:
+            response.headers.append((b"Meshq-Message-Id", job_id.encode()))
+        exchange.respond(response)
+
+
+def _get_wait_seconds(request: HttpRequest) -> int:
+    preferences = b",".join(value for name, value in request.headers if name.lower() == b"prefer")
+    return parse_prefer(preferences).wait_seconds or 0
+
+
+def _asks_for_events(request: HttpRequest) -> bool:
+    return request.method == b"GET" and b"text/event-stream" in (get_header(request.headers, b"accept") or b"").lower()

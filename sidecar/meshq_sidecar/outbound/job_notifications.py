@@ -1,0 +1,100 @@
+"""Wakes the requests that wait for a job when Redis announces that it has changed.
+
+A notification has no content: the waiter reads the job again. A false one therefore costs a read, and a lost one delays
+the waiter until its next poll.
+"""
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from meshq.core.jobs import get_change_tag
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+
+logger = logging.getLogger(__name__)
+
+STORE_RETRY_SECONDS = 0.5
+
+
+@dataclass(slots=True, eq=False)
+class Listener:
+    """One waiter's interest in a job."""
+
+    wants_progress: bool
+    """Whether every change wakes it, and not only an outcome."""
+    notified: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class JobNotifications:
+    """Reads the changes of the jobs that `service` has sent, over one connection per callee that has waiters."""
+
+    def __init__(self, store: Store, service: str) -> None:
+        self.listener_count = 0
+        self._store = store
+        self._service = service
+        self._listeners: defaultdict[str, dict[Listener, None]] = defaultdict(dict)
+        """Ordered sets, by `get_change_tag`."""
+        self._waiter_counts = Counter[str]()
+        """By callee. A callee has an entry, possibly 0, while its changes are being read."""
+        self._cursors: dict[str, str] = {}
+        """By callee. A cursor outlasts its reader, so that nothing is missed between two waits."""
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    @contextmanager
+    def listen(self, job_id: str, *, wants_progress: bool) -> Iterator[Listener]:
+        """Collect a job's notifications. Enter this before reading the job, so that no later change is missed."""
+        tag = get_change_tag(job_id)
+        listener = Listener(wants_progress)
+        self._listeners[tag][listener] = None
+        self.listener_count += 1
+        try:
+            yield listener
+        finally:
+            self.listener_count -= 1
+            del self._listeners[tag][listener]
+            if not self._listeners[tag]:
+                del self._listeners[tag]
+
+    async def wait(self, listener: Listener, callee: str, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for a notification since the previous wait, and return whether there was one."""
+        if callee not in self._waiter_counts:
+            self._tasks.start(self._read_changes(callee), "read the changes of jobs")
+        self._waiter_counts[callee] += 1
+        try:
+            await wait_for_event(listener.notified, timeout)
+        finally:
+            self._waiter_counts[callee] -= 1
+        is_notified = listener.notified.is_set()
+        listener.notified.clear()
+        return is_notified
+
+    def notify_all(self) -> None:
+        self._notify(self._listeners, is_outcome=True)
+
+    def _notify(self, tags: Iterable[str], *, is_outcome: bool) -> None:
+        for tag in tags:
+            for listener in self._listeners.get(tag, ()):
+                if is_outcome or listener.wants_progress:
+                    listener.notified.set()
+
+    async def _read_changes(self, callee: str) -> None:
+        while self._waiter_counts[callee]:
+            # An error drops the cursor, because the next server's clock, from which cursors derive, may be behind.
+            cursor = self._cursors.pop(callee, "")
+            try:
+                changes = await self._store.wait_for_job_changes(callee, self._service, cursor)
+            except StoreUnavailableError as error:
+                logger.debug("failed to read the changes of jobs: %s", error)
+                await asyncio.sleep(STORE_RETRY_SECONDS)
+                continue
+            self._cursors[callee] = changes.cursor
+            self._notify(changes.outcomes, is_outcome=True)
+            self._notify(changes.others, is_outcome=False)
+        del self._waiter_counts[callee]
