@@ -174,7 +174,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
         return progress or None
 
     def describe(self, now_ms: int) -> dict[str, Any]:
-        """Return the JSON fields that the status URL and the operators' listings share."""
+        """Return the JSON fields that a job's resource and its pending result share."""
         state = self.get_state(now_ms)
         fields: dict[str, Any] = {
             "state": state.value,

@@ -18,6 +18,8 @@ _OUTCOME_HEADER_PREFIXES = (b"Meshq-Message-Id", b"Meshq-Request-", b"Meshq-Job-
 _PUBLIC_STATUS_FIELDS = frozenset(
     {"id", "status", "state", "reason", "error", "attempt", "progress", "lastStatus", "nextAt", "cancelRequested"}
 )
+_PUBLIC_EVENT_FIELDS = _PUBLIC_STATUS_FIELDS - {"status"}
+"""In an event, `status` would be the app's HTTP status, while the same URL's pending body has a word there."""
 _PUBLIC_ERROR_CODES = {
     Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is valid, and the service may still start
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
@@ -33,16 +35,16 @@ def strip_internal_headers(headers: Headers) -> Headers:
     return [pair for pair in headers if pair[0] not in _INTERNAL_HEADERS]
 
 
-def redact_status(status_json: bytes) -> bytes:
+def redact_status(status_json: bytes, public_fields: frozenset[str] = _PUBLIC_STATUS_FIELDS) -> bytes:
     """Return the JSON of a job's status on one line, without internal fields such as the instance."""
     fields = json.loads(status_json)
-    return json.dumps({name: value for name, value in fields.items() if name in _PUBLIC_STATUS_FIELDS}).encode()
+    return json.dumps({name: value for name, value in fields.items() if name in public_fields}).encode()
 
 
 def _redact_event_line(line: bytes) -> bytes:
     if not line.startswith(b"data:"):
         return line
-    return b"data: " + redact_status(line.removeprefix(b"data:"))
+    return b"data: " + redact_status(line.removeprefix(b"data:"), _PUBLIC_EVENT_FIELDS)
 
 
 async def redact_status_events(source: BodyStream, target: BodyStream) -> None:

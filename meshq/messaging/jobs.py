@@ -317,7 +317,7 @@ async def update_jobs(store: Store, jobs: Iterable[Job | JobRef], update: JobUpd
 async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:
     """Mark jobs as cancelled because their messages are being removed from the queue.
 
-    Their callers find that result at the status URL. Callbacks are not invoked.
+    Their callers find that result at the result URL. Callbacks are not invoked.
 
     Args:
         store: The store.

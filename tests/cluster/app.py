@@ -143,7 +143,7 @@ def submit_and_cancel_job(key: str) -> None:
     headers = ASYNC | {"Meshq-Delay": f"{CANCELLED_JOB_DELAY_SECONDS}s"}
     response = send_and_record("delayed job", key, f"{CALL_URL}/orders/job/0/{key}", "POST", headers)
     if response["status"] == 202:
-        url = f"http://localhost:3600/v1/requests/{json.loads(response['body'])['id']}"
+        url = f"http://localhost:3600/v1/jobs/{json.loads(response['body'])['id']}"
         send_and_record("cancellation", key, url, "DELETE", {"Meshq-Api": "1"})
 
 

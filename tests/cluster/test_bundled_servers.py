@@ -269,7 +269,7 @@ def test_long_job_survives_scale_down_of_its_deployment(mesh: None, undo: ExitSt
     deploy(undo, service, deployment)
     pod_name = shop.wait_for_call("ocr").json()["pod"]
     accepted = shop.send(f"{CALL_URL}/ocr/job/{LONG_JOB_SECONDS}", method="POST", headers={"Prefer": "respond-async"})
-    status_url = f"http://localhost:3600/v1/requests/{accepted.json()['id']}"
+    status_url = f"http://localhost:3600/v1/jobs/{accepted.json()['id']}/result"
     wait_for(lambda: Client(SHOP, "ocr").send("http://localhost:3600/v1/self").json()["inFlight"], "the job to start")
 
     kubectl("scale", "-n", SHOP, "deployment/ocr", "--replicas=0")

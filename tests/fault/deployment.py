@@ -168,7 +168,7 @@ class Deployment:
             )  # type: ignore[misc]
 
     def _get_result_status(self, message_id: str) -> int:
-        return http_request(self.shop.port, f"/v1/requests/{message_id}").status
+        return http_request(self.shop.port, f"/v1/jobs/{message_id}/result").status
 
 
 def assert_in_order(sent: list[str], received: list[str]) -> None:

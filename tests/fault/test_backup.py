@@ -73,7 +73,9 @@ def send_job(caller: SidecarProcess, path: str, headers: dict[str, str] | None =
 
 
 def wait_for_success(caller: SidecarProcess, *jobs: str) -> None:
-    caller.wait(lambda: all(http_request(caller.port, f"/v1/requests/{job}").status == 200 for job in jobs), "results")
+    caller.wait(
+        lambda: all(http_request(caller.port, f"/v1/jobs/{job}/result").status == 200 for job in jobs), "results"
+    )
 
 
 def test_restore_returns_the_mesh_to_the_time_of_the_backup(servers: Servers, tmp_path: Path) -> None:
@@ -114,6 +116,6 @@ def test_restore_returns_the_mesh_to_the_time_of_the_backup(servers: Servers, tm
         wait_for_success(shop, finished_job, *pending_jobs)
         assert shop.call("orders", "/pay", "POST", IDEMPOTENCY_KEY, b"paid").body == b"paid"
         assert sorted(request.path for request in orders.app.handled()) == ["/delayed", "/hold/running", "/queued"]
-        assert http_request(shop.port, f"/v1/requests/{later_job}").status == 404
+        assert http_request(shop.port, f"/v1/jobs/{later_job}/result").status == 404
         assert dead_job in servers.run_meshq("dead list -o json")
         assert servers.run_meshq("route show orders -o json") == policy

@@ -75,7 +75,7 @@ def test_job_of_draining_instance_is_redelivered_when_it_dies_with_its_broker_no
             return str(json.loads(shop.call("orders", path, "POST", {"Prefer": "respond-async"}).body)["id"])
 
         def wait_for_result(job_id: str) -> None:
-            wait_for(lambda: http_request(shop.port, f"/v1/requests/{job_id}").status == 200, 120, "the result")
+            wait_for(lambda: http_request(shop.port, f"/v1/jobs/{job_id}/result").status == 200, 120, "the result")
 
         short_job = send_job("/hold/short")
         long_job = send_job("/hold/long")

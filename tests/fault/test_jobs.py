@@ -21,7 +21,7 @@ def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
         first, shop = mesh.pod("ocr", instance="first"), mesh.sidecar("shop")
         first.sidecar.wait_ready()
         shop.wait_ready().wait_for_instances("ocr", 1)
-        url = "/v1/requests/" + json.loads(shop.call("ocr", "/hold/job", "POST", {"Meshq-Async": "1"}).body)["id"]
+        url = "/v1/jobs/" + json.loads(shop.call("ocr", "/hold/job", "POST", {"Meshq-Async": "1"}).body)["id"]
 
         def get_status() -> dict[str, Any]:
             status: dict[str, Any] = json.loads(http_request(shop.port, url).body)
@@ -35,7 +35,7 @@ def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
         shop.wait(lambda: get_status()["instance"] == "second", "the job to start again")
 
         assert http_request(shop.port, url, "DELETE", {"Meshq-Api": "1"}).status == 202
-        shop.wait(lambda: http_request(shop.port, url).status == 410, "the cancellation")
+        shop.wait(lambda: get_status()["state"] == "cancelled", "the cancellation")
 
 
 @pytest.mark.long
@@ -63,5 +63,5 @@ def test_sentinel_failover_under_load_loses_no_job(
         assert history.acknowledged == history.attempted, history.responses
         shop = deployment.shop
         for job_id in history.requests[earlier_count + len(TARGETS) :]:  # each sender had one submission in flight
-            url = f"/v1/requests/{job_id}"
+            url = f"/v1/jobs/{job_id}/result"
             shop.wait(lambda url=url: http_request(shop.port, url).status == 200, f"the result at {url}")

@@ -25,10 +25,10 @@ def has_queue_consumer_timeouts(cluster: Cluster) -> bool:
 def report_progress(worker: SidecarProcess, caller: SidecarProcess, job_id: str, percent: int) -> None:
     """Report progress as the worker's app would, and wait until the caller sees it as part of the first attempt."""
     body = json.dumps({"percent": percent}).encode()
-    assert http_request(worker.port, f"/v1/messages/{job_id}/progress", "PUT", API, body).status == 204
+    assert http_request(worker.port, f"/v1/jobs/{job_id}/progress", "PUT", API, body).status == 204
 
     def is_visible() -> bool:
-        status = json.loads(http_request(caller.port, f"/v1/requests/{job_id}").body)
+        status = json.loads(http_request(caller.port, f"/v1/jobs/{job_id}/result").body)
         seen_percent = (status.get("progress") or {}).get("percent")
         return (status["state"], status["attempt"], seen_percent) == ("running", 1, percent)
 
@@ -60,7 +60,7 @@ def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_and_report
             busy.app.release("job")
 
             assert http_request(busy.sidecar.admin_port, "/drained?timeout=1m").status == 200
-            shop.wait(lambda: http_request(shop.port, f"/v1/requests/{job_id}").status == 200, "the result")
+            shop.wait(lambda: http_request(shop.port, f"/v1/jobs/{job_id}/result").status == 200, "the result")
             assert len(busy.app.handled("/hold/job")) == 1
 
 

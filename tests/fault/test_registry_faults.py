@@ -56,7 +56,7 @@ def test_sidecars_work_through_a_redis_outage_and_register_again(
     assert (shop.ready, get_orders_state(shop), shop.call("orders").status) == (True, "ready", 200)
     accepted = shop.call("orders", "/status/201", "POST", {"Prefer": "respond-async"})
     assert accepted.status == 202
-    assert http_request(shop.port, "/v1/requests/unknown").code == "unavailable"
+    assert http_request(shop.port, "/v1/jobs/unknown/result").code == "unavailable"
 
     # A sidecar that starts now has only the snapshot cache on disk.
     shop.stop()

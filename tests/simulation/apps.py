@@ -136,14 +136,21 @@ class Server:
                 continue
             # The parent keeps its slot until its second poll.
             attempt.wait_started_at = min(attempt.wait_started_at, self._history.now)
-            while await self._is_pending(child.id):
+            is_held = self._cluster.scenario.get_random(child.name, "held").random() < 0.5
+            while await self._is_pending(child.id, is_held=is_held):
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         attempt.wait_ended_at = self._history.now
         self._history.log(f"{attempt.message.name} has the outcomes of its children")
 
-    async def _is_pending(self, job_id: str) -> bool:
+    async def _is_pending(self, job_id: str, *, is_held: bool = False) -> bool:
+        pod = self._member.pod
         try:
-            response = await self._member.pod.result(job_id)
+            if is_held:  # as the SDK does
+                response = await pod.api(
+                    f"GET /v1/jobs/{job_id}/result?keepWaiting=true", headers={"Prefer": "wait=30"}
+                )
+            else:
+                response = await pod.result(job_id)
         except ConnectionError:  # the sidecar is stopping, and is about to interrupt this handler
             return True
         return response.status != 404 and "Meshq-Job-State" not in response.headers

@@ -125,6 +125,8 @@ class Message:
     replayed_at: list[float] = field(default_factory=list)
     dead_letters: list["DeadLetter"] = field(default_factory=list)
     callback_count: int = 0
+    awaited: tuple[float, float] | None = None
+    """When a request that waits for the job's result was sent, and when it was answered."""
     final_state: str = ""
     """A job's state at its status URL at the end, or `unknown`."""
 

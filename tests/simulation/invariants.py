@@ -57,6 +57,7 @@ RATE_WINDOW_SECONDS = 5
 MAX_JOB_WAIT_SECONDS = 15
 """How long a job or an event may wait beside a free slot."""
 MAX_CALL_WAIT_SECONDS = 5
+MAX_NOTIFICATION_SECONDS = 1
 MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
@@ -291,6 +292,23 @@ def final_state_is_true(history: History) -> Iterator[Finding]:
         }
         if not is_true.get(job.final_state, True):
             yield Finding(history.ended_at, f"is {job.final_state} after {job.statuses}", job)
+
+
+@invariant(3)
+def waiter_is_notified(history: History) -> Iterator[Finding]:
+    for job in history.select_accepted("job"):
+        if job.awaited is None or 200 not in job.statuses:
+            continue
+        sent_at, answered_at = job.awaited
+        due_at = max(sent_at, job.attempts[job.statuses.index(200)].ended_at)
+        # A result crosses the broker, any instance of the caller, and Redis.
+        names = BROKER_FAULTS | REDIS_FAULTS | {"kill", "kill-client", "node-loss"}
+        faults = history.find_periods(names, since=due_at - DETECTION_SECONDS)
+        is_late = answered_at > due_at + MAX_NOTIFICATION_SECONDS
+        if is_late and not any(fault.started_at <= due_at + MAX_NOTIFICATION_SECONDS for fault in faults):
+            yield Finding(
+                answered_at, f"had succeeded {answered_at - due_at:.1f} s before its waiter was answered", job
+            )
 
 
 @invariant(3)

@@ -114,6 +114,16 @@ async def _send_durable(cluster: Cluster, kind: Kind) -> None:
             await send(cluster, message)
             if kind == "job":
                 reactions.create_task(_resubmit_or_cancel(cluster, message))
+            if kind == "job" and message.id and number % 3 == 0:
+                cluster.spawn(_await_result(cluster, message))
+
+
+async def _await_result(cluster: Cluster, job: Message) -> None:
+    senders = await cluster.wait_for_ready("front")
+    sent_at = cluster.history.now
+    with suppress(ConnectionError):
+        await senders[-1].pod.api(f"GET /v1/jobs/{job.id}/result", headers={"Prefer": "wait=60"})
+        job.awaited = (sent_at, cluster.history.now)
 
 
 async def _resubmit_or_cancel(cluster: Cluster, job: Message) -> None:
@@ -125,7 +135,7 @@ async def _resubmit_or_cancel(cluster: Cluster, job: Message) -> None:
         senders = await cluster.wait_for_ready("front")
         job.cancel_requested_at = min(job.cancel_requested_at, cluster.history.now)
         with suppress(ConnectionError):
-            response = await senders[-1].pod.api(f"DELETE /v1/requests/{job.id}")
+            response = await senders[-1].pod.api(f"DELETE /v1/jobs/{job.id}")
             cluster.history.record_cancellation(job, response.status)
 
 

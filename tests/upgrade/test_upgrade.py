@@ -93,7 +93,7 @@ def assert_backlog_is_visible(mesh: MixedMesh, shop: SidecarProcess, messages: S
     states = list_job_states(mesh)
     for message in messages:
         if message.kind in ("waiting", "hourly") and message.path not in finished:
-            status = json.loads(http_request(shop.port, f"/v1/requests/{message.job_id}").body)
+            status = json.loads(http_request(shop.port, f"/v1/jobs/{message.job_id}/result").body)
             assert (status.get("state"), states.get(message.path)) == ("queued", "queued"), (message, status)
 
 
@@ -154,7 +154,7 @@ def assert_outcomes_are_reported(
 
 
 def assert_result(shop: SidecarProcess, job: Message) -> None:
-    url = f"/v1/requests/{job.job_id}"
+    url = f"/v1/jobs/{job.job_id}/result"
     shop.wait(lambda: http_request(shop.port, url).status != 202, f"the result of {job}")
     response = http_request(shop.port, url)
     if job.kind == "rejected":

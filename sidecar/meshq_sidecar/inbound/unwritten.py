@@ -83,7 +83,7 @@ async def _write_with_retries(store: Store, write: Write) -> None:
     while True:
         try:
             await write.apply(store)
-            if isinstance(write, JobWrite) and isinstance(write.update, Accept):  # its status URL needs this record
+            if isinstance(write, JobWrite) and isinstance(write.update, Accept):  # its result URL needs this record
                 await store.record_accepted(write.caller, write.service, [write.job_id], PENDING_CALL_TTL_SECONDS)
             return
         except StoreFullError:  # waiting would block the results, and only they free that space

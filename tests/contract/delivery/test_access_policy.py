@@ -171,7 +171,7 @@ def test_scheduled_job_passes_allow_and_stores_its_result_with_restricted_users(
 
         headers = orders.app.handled("/compact")[0].headers
         assert headers["meshq-caller"] == service
-        status_path = f"/v1/requests/{headers['meshq-message-id']}"
+        status_path = f"/v1/jobs/{headers['meshq-message-id']}/result"
         orders.sidecar.wait(lambda: http_request(orders.sidecar.port, status_path).status == 200, "the result")
 
 

@@ -251,3 +251,14 @@ async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBac
         (JobQuery(since_ms=2), {"failed": 1}),
     ):
         assert await store.count_jobs(query, NOW_MS) == {state: counts.get(state, 0) for state in JobState}
+
+
+async def test_changes_of_records_and_results_are_announced_to_other_clients(stores: StoreBackend) -> None:
+    writer, reader = await stores.connect(), await stores.connect()
+    await writer.update_jobs("ocr", "front", {"a": Accept(), "b": Cancel(cancelled_by="caller")})
+    changes = await reader.wait_for_job_changes("ocr", "front", cursor="")
+    assert (changes.outcomes, changes.others) == (["b"], ["a"])
+
+    await writer.put_result("front", "a", "ocr", b"result", status=200)
+    changes = await reader.wait_for_job_changes("ocr", "front", changes.cursor)
+    assert (changes.outcomes, changes.others) == (["a"], [])

@@ -76,10 +76,12 @@ class Pod:
 
     def result(self, call_id: str) -> PodResponse:
         def done() -> bool:
-            return http_request(self.sidecar.port, f"/v1/requests/{call_id}").headers["Meshq-Request-Status"] == "done"
+            return (
+                http_request(self.sidecar.port, f"/v1/jobs/{call_id}/result").headers["Meshq-Request-Status"] == "done"
+            )
 
         self.sidecar.wait(done, f"the result of {call_id}")
-        return http_request(self.sidecar.port, f"/v1/requests/{call_id}")
+        return http_request(self.sidecar.port, f"/v1/jobs/{call_id}/result")
 
 
 @pytest.fixture

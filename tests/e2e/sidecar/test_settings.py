@@ -115,7 +115,7 @@ def test_tls_cert_authenticates_to_the_broker_and_the_registry(
     with behind_tls(broker_url, authority) as broker, behind_tls(redis_url, authority) as registry:
         sidecar = start(MESHQ_BROKER_URL=broker, MESHQ_REGISTRY_URL=registry, **tls_settings).wait_ready()
         # The store has a connection of its own. Without it, this would be 503.
-        assert http_request(sidecar.port, f"/v1/requests/{'0' * 48}").status == 404
+        assert http_request(sidecar.port, f"/v1/jobs/{'0' * 48}/result").status == 404
 
 
 def test_tls_ca_rejects_servers_with_certificates_of_another_authority(

@@ -150,7 +150,7 @@ class Workload:
 
     def poll_unfinished_jobs(self) -> None:
         for message_id in self._list_unfinished_jobs():
-            response = http_request(self.sidecars[SHOP_POD].port, f"/v1/requests/{message_id}")
+            response = http_request(self.sidecars[SHOP_POD].port, f"/v1/jobs/{message_id}/result")
             self.job_states[message_id] = response.headers.get("Meshq-Request-Status", str(response.status))
 
     def _list_unfinished_jobs(self) -> list[str]:

@@ -80,7 +80,7 @@ class Pod:
     async def result(self, call_id: str) -> Response:
         """Return the status of a durable call, after everything that is due now has happened."""
         await self.harness.settle()
-        return await self.request(f"GET /v1/requests/{call_id}")
+        return await self.request(f"GET /v1/jobs/{call_id}/result")
 
     async def look_up(self, service: str) -> None:
         """Bring a service into the sidecar's snapshot, as an earlier call would have."""

@@ -42,7 +42,7 @@ async def test_queues_and_gauges_count_waiting_jobs_until_they_are_cancelled(har
     assert await read_counts(harness) == ("0", "3", "2")
 
     for job_id in job_ids[:2]:
-        await shop.api(f"DELETE /v1/requests/{job_id}")
+        await shop.api(f"DELETE /v1/jobs/{job_id}")
 
     assert await read_counts(harness) == ("0", "2", "1")
     with harness.faults.outage("store"):
@@ -159,7 +159,7 @@ async def test_idle_instance_rarely_checks_for_cancelled_parents_and_skips_unrea
     assert successor.store.calls.count("pop_cancelled_parents") == 1
 
     for parent_id in parent_ids:
-        await shop.api(f"DELETE /v1/requests/{parent_id}")
+        await shop.api(f"DELETE /v1/jobs/{parent_id}")
     get_job = harness.store.get_job
 
     async def fail_for_first_parent(service: str, caller: str, job_id: str) -> JobRecord | None:

@@ -256,15 +256,15 @@ async def test_status_url_reports_progress_in_each_format_without_the_instance(t
         async with Mesh(f"http://127.0.0.1:{sidecar.settings.port}") as mesh:
             await mesh.progress(receipt["id"], 40, "<b>{url}")
 
-        running = {"id": receipt["id"], "status": "pending", "state": "running", "attempt": 1, "progress": progress}
+        running = {"id": receipt["id"], "state": "running", "attempt": 1, "progress": progress}
         assert await read_event_with(peer, b"percent") == running
-        assert json.loads((await gateway.request(f"GET {receipt['url']}")).body) == running
+        assert json.loads((await gateway.request(f"GET {receipt['url']}")).body) == running | {"status": "pending"}
         page = (await gateway.request(f"GET {receipt['url']}\nAccept: text/html")).body
         assert b'value="40"' in page
         assert b">&lt;b&gt;{url}<" in page
 
         handler.respond(0, b"done")
-        assert (await read_event_with(peer, b"done"))["state"] == "succeeded"
+        assert (await read_event_with(peer, b"succeeded"))["state"] == "succeeded"
         await with_timeout(peer.reader.readuntil(b"0\r\n\r\n"))
         (job,) = (await gateway.connect_store().list_jobs(JobQuery(), 0)).jobs
         assert job.record.labels == ""

@@ -27,7 +27,7 @@ async def test_durable_call_is_accepted_with_202_and_a_status_url(harness: Harne
     request = await orders.app.next_request()
     assert (request.method, request.target, request.headers["X"], request.body) == ("POST", "/a?b", "1", b"body")
     assert (response.status, response.json()) == (202, {"id": request.id, "status": "accepted", "topic": "orders.v1"})
-    expected = {"location": f"/v1/requests/{request.id}", "preference-applied": "respond-async"}
+    expected = {"location": f"/v1/jobs/{request.id}/result", "preference-applied": "respond-async"}
     expected |= {"content-type": "application/json", "meshq-message-id": request.id}
     assert dict(response.headers).items() >= expected.items()
     assert await harness.depth("meshq.orders.v1.work") == (0, 1)

@@ -47,7 +47,7 @@ async def test_watch_yields_each_state_and_progress_report_until_the_job_finishe
         JobStatus("retrying", 1, 40, "page 8"),
         JobStatus("running", 2, 80, "page 8"),
         JobStatus("running", 2, None, "saving"),
-        JobStatus("succeeded"),
+        JobStatus("succeeded", 2, None, "saving"),
     ]
     assert [status for status in statuses if status in expected] == expected
 
@@ -109,7 +109,7 @@ async def test_cancellation_stops_an_async_handler_without_retry_or_dead_letter(
         await mesh.advance(5)
         assert stopped_attempts == [1]
         await mesh.advance(600)
-        assert (await job.status(), stopped_attempts) == (JobStatus("cancelled"), [1])
+        assert ((await job.status()).state, stopped_attempts) == ("cancelled", [1])
         assert mesh.dead_letters("documents") == []
         with pytest.raises(MeshError, match="cancelled"):
             await job.result()

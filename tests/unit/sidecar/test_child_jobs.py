@@ -77,7 +77,7 @@ async def test_cancellation_passes_from_service_to_service(harness: Harness, is_
         parent.respond(503, headers={"Retry-After": "600"})
         await asyncio.sleep(1)
 
-    await shop.api(f"DELETE /v1/requests/{parent.id}")
+    await shop.api(f"DELETE /v1/jobs/{parent.id}")
     await asyncio.sleep(5)
 
     assert (await show(harness, parent.id))["descendantCounts"] == {"cancelled": 2}
@@ -98,7 +98,7 @@ async def test_children_outlive_a_success_until_an_operator_cancels_the_tree(har
 
 
 async def poll(pod: Pod, job_id: str, times: int = 2) -> Response:
-    responses = [await pod.api(f"GET /v1/requests/{job_id}") for _ in range(times)]
+    responses = [await pod.api(f"GET /v1/jobs/{job_id}/result") for _ in range(times)]
     return responses[-1]
 
 
@@ -129,12 +129,15 @@ async def test_parent_frees_its_slot_from_its_second_poll_until_it_gets_an_outco
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["stream", "wait=60", "wait=1"])
-async def test_stream_or_send_with_wait_ends_only_when_the_parent_has_a_slot(harness: Harness, way: str) -> None:
+@pytest.mark.parametrize("way", ["stream", "wait=60", "wait=1", "read wait=60", "read wait=1"])
+async def test_stream_or_request_with_wait_ends_only_when_the_parent_has_a_slot(harness: Harness, way: str) -> None:
     shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
     if way == "stream":
         child_id = await send_child(documents, parent)
-        wait = documents.request(f"GET /v1/requests/{child_id}", headers={"Accept": "text/event-stream"})
+        wait = documents.request(f"GET /v1/jobs/{child_id}", headers={"Accept": "text/event-stream"})
+    elif way.startswith("read "):
+        way = way.removeprefix("read ")
+        wait = documents.request(f"GET /v1/jobs/{await send_child(documents, parent)}/result", headers={"Prefer": way})
     else:
         wait = documents.request("POST /v1/call/documents/", headers={"Meshq-Async": way, "Meshq-Parent": parent.id})
     running = await documents.app.next_request()
@@ -166,7 +169,7 @@ async def test_parent_waits_for_a_child_that_an_earlier_attempt_sent_from_anothe
     assert [request.id for request in documents.app.in_flight] == [first_attempt.id]
 
     headers = {"Accept": "text/event-stream"} if way == "stream" else {}
-    wait = documents.request(f"GET /v1/requests/{child_id}", headers=headers)
+    wait = documents.request(f"GET /v1/jobs/{child_id}/result", headers=headers)
     await asyncio.sleep(1)
     assert [request.id for request in documents.app.in_flight] == [parent.id, child_id]
     (await documents.app.next_request()).respond()

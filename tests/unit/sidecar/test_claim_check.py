@@ -217,7 +217,7 @@ async def test_dropping_and_cancelling_delete_the_body(harness: Harness, store: 
     rejected = await shop.send("orders", body=BODY)
     delayed = await shop.send("orders", headers={"Meshq-Delay": "10s"}, body=BODY)
 
-    assert (await shop.api(f"DELETE /v1/requests/{delayed}")).status == 204
+    assert (await shop.api(f"DELETE /v1/jobs/{delayed}")).status == 204
     await harness.cli("dead", "drop", "orders.v1", rejected)
 
     assert not objects(store)
@@ -288,7 +288,7 @@ async def test_store_outage_loses_neither_the_body_nor_the_result(harness: Harne
     assert (await shop.result(call_id)).status == 200
 
     with outage(store):
-        assert (await shop.api(f"GET /v1/requests/{call_id}")).error == "unavailable"
+        assert (await shop.api(f"GET /v1/jobs/{call_id}/result")).error == "unavailable"
     assert (await shop.result(call_id)).body == RESULT
 
 
@@ -338,7 +338,7 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     waited = await shop.call("orders", "POST /", headers={"Prefer": "respond-async, wait=5"})
 
     assert waited.body == (await shop.result(polled)).body == shop.app.requests[0].body == RESULT
-    assert (await shop.request(f"HEAD /v1/requests/{polled}")).status == 200
+    assert (await shop.request(f"HEAD /v1/jobs/{polled}/result")).status == 200
     repeated = await shop.send("orders", headers={"Idempotency-Key": "1"})
     assert (await shop.result(repeated)).body == RESULT
     await orders.stop()

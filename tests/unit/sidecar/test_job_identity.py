@@ -32,7 +32,7 @@ async def test_cancellation_covers_earlier_and_later_submissions(
     other_shop = await harness.start_client("shop")
     (job_id,) = {await pod.send("ocr", headers=KEY | options) for pod in (shop, other_shop)}
     await asyncio.sleep(1)
-    assert (await shop.api(f"DELETE /v1/requests/{job_id}")).status == status
+    assert (await shop.api(f"DELETE /v1/jobs/{job_id}")).status == status
     await asyncio.sleep(1)
     assert await shop.send("ocr", headers=KEY) == job_id
     assert (await get_states(harness), len(ocr.app.requests)) == (["cancelled"], starts)
@@ -72,7 +72,7 @@ async def test_submission_restarts_a_failed_job_at_once(
         assert await shop.send("ocr", headers=KEY | {"Meshq-Delay": "6s"}) == job_id
         assert (await shop.result(job_id)).status == 202
         if is_cancelled:
-            assert (await shop.api(f"DELETE /v1/requests/{job_id}")).status == (204 if is_recorded else 202)
+            assert (await shop.api(f"DELETE /v1/jobs/{job_id}")).status == (204 if is_recorded else 202)
         await asyncio.sleep(0.2)
     await asyncio.sleep(4)
     assert (await shop.result(job_id)).status == (410 if is_cancelled else 202)

@@ -87,7 +87,7 @@ async def test_waiting_job_shows_its_limit_and_a_cancelled_backlog_delays_nobody
     assert "waiting for rate 1/s for tenant=acme" in (await harness.cli("jobs", "show", last)).out
 
     for job_id in ids[1:]:
-        await shop.api(f"DELETE /v1/requests/{job_id}")
+        await shop.api(f"DELETE /v1/jobs/{job_id}")
     await asyncio.sleep(5)
     count = len(ocr.app.requests)
     await send(shop, 3, "acme")
@@ -197,7 +197,7 @@ async def test_cancelled_and_expired_jobs_use_no_turn(harness: Harness) -> None:
     await shop.send("ocr", headers={"Meshq-Deadline": str(harness.clock.mesh_ms() + 1000)})
     (last,) = await send(shop, 1)
     await harness.settle()
-    await shop.api(f"DELETE /v1/requests/{cancelled}")
+    await shop.api(f"DELETE /v1/jobs/{cancelled}")
     await asyncio.sleep(3.5)
     assert [request.id for request in ocr.app.requests[1:]] == [last]
 

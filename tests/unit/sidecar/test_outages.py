@@ -263,9 +263,9 @@ async def test_cancellation_waits_for_the_store_until_its_deadline_or_a_disconne
 
     with harness.faults.outage("store"):
         started_at = harness.now
-        patient = shop.api(f"DELETE /v1/requests/{cancelled_id}")
-        abandoned = shop.api(f"DELETE /v1/requests/{kept_id}")
-        response = await shop.api(f"DELETE /v1/requests/{kept_id}", headers={"Meshq-Timeout": "20s"})
+        patient = shop.api(f"DELETE /v1/jobs/{cancelled_id}")
+        abandoned = shop.api(f"DELETE /v1/jobs/{kept_id}")
+        response = await shop.api(f"DELETE /v1/jobs/{kept_id}", headers={"Meshq-Timeout": "20s"})
         assert (response.error, harness.now - started_at) == ("unavailable", pytest.approx(20, abs=0.5))
         abandoned.cancel()
         await harness.settle()

@@ -12,7 +12,7 @@ BRIEF = {"MESHQ_APP_TIMEOUT": "2s", "MESHQ_RETRY": "3:1s", "MESHQ_SUBSCRIBE": "s
 
 
 async def report_progress(pod: Pod, request: AppRequest) -> int:
-    return (await pod.api(f"PUT /v1/messages/{request.id}/progress", json={"percent": 1})).status
+    return (await pod.api(f"PUT /v1/jobs/{request.id}/progress", json={"percent": 1})).status
 
 
 async def start_stubborn_attempt(pod: Pod, kind: str = "job") -> AppRequest:

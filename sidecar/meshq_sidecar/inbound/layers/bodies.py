@@ -81,7 +81,7 @@ class StoredBodies:
         # If the mark cannot be written, the body must stay for a possible duplicate. `BlobSweeper` deletes it later.
         with suppress(StoreUnavailableError):
             await self._mark_store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
-            # The job's status URL or a mirrored copy may still need these bodies.
+            # The job's result URL or a mirrored copy may still need these bodies.
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
                 self._claim_check.delete_after_result_ttl(str(key))
             else:

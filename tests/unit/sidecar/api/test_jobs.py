@@ -21,9 +21,9 @@ async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
 
 
 async def get_status(front: Pod, job_id: str) -> dict[str, Any]:
-    """Return the body of the status URL, after the sidecars have written their updates."""
+    """Return the job's resource, after the sidecars have written their updates."""
     await asyncio.sleep(0.2)
-    status: dict[str, Any] = (await front.result(job_id)).json()
+    status: dict[str, Any] = (await front.api(f"GET /v1/jobs/{job_id}")).json()
     return status
 
 
@@ -38,11 +38,11 @@ async def list_jobs(harness: Harness) -> JobListing:
 
 
 async def report(pod: Pod, message_id: str, **progress: Any) -> int:
-    return (await pod.api(f"PUT /v1/messages/{message_id}/progress", json=progress)).status
+    return (await pod.api(f"PUT /v1/jobs/{message_id}/progress", json=progress)).status
 
 
 async def cancel(front: Pod, job_id: str) -> int:
-    return (await front.api(f"DELETE /v1/requests/{job_id}")).status
+    return (await front.api(f"DELETE /v1/jobs/{job_id}")).status
 
 
 async def test_status_follows_a_job_from_its_delay_through_a_retry_to_success(harness: Harness) -> None:
@@ -100,8 +100,8 @@ async def test_labels_are_delivered_as_ascii_json_and_only_the_caller_can_query_
     request = await ocr.app.next_request()
     assert request.headers["Meshq-Job-Labels"] == r'{"file": "R\u00e9sum\u00e9.pdf"}'
     request.respond(200)
-    assert (await front.api(f"GET /v1/requests/{job_id}/labels")).json() == {"file": "Résumé.pdf"}
-    assert (await ocr.api(f"GET /v1/requests/{job_id}/labels")).status == 404
+    assert (await front.api(f"GET /v1/jobs/{job_id}")).json()["labels"] == {"file": "Résumé.pdf"}
+    assert (await ocr.api(f"GET /v1/jobs/{job_id}")).status == 404
 
 
 async def test_labels_are_rejected_on_request_reply_calls_and_events(harness: Harness) -> None:
@@ -118,7 +118,7 @@ async def test_progress_needs_the_csrf_header_a_valid_body_and_a_message_in_flig
     message_id = request.headers["Meshq-Message-Id"]
 
     assert await report(ocr, message_id, percent=1) == 204
-    assert (await ocr.request(f"PUT /v1/messages/{message_id}/progress", json={"percent": 1})).status == 403
+    assert (await ocr.request(f"PUT /v1/jobs/{message_id}/progress", json={"percent": 1})).status == 403
     for body in ({}, {"percent": 101}, {"percent": True}, {"percent": "1"}, {"message": 1}, {"percentage": 1}):
         assert await report(ocr, message_id, **body) == 400, body
     request.respond(200)
@@ -139,7 +139,7 @@ async def test_event_stream_sends_each_change_and_ends_with_the_job(harness: Har
     ocr, front = await start_pods(harness)
     job_id = await front.send("ocr")
     request = await ocr.app.next_request()
-    stream = front.request(f"GET /v1/requests/{job_id}", headers=EVENT_STREAM)
+    stream = front.request(f"GET /v1/jobs/{job_id}", headers=EVENT_STREAM)
     for percent in (10, 20):
         await asyncio.sleep(10)
         await report(ocr, job_id, percent=percent)
@@ -151,13 +151,14 @@ async def test_event_stream_sends_each_change_and_ends_with_the_job(harness: Har
     lines = response.body.decode().split("\n\n")
     *pending, last = [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith("data: ")]
     assert [event["progress"] for event in pending][-3:] == [None, {"percent": 10}, {"percent": 20}]
-    assert (last, lines.count(":")) == ({"id": job_id, "status": "done", "state": "succeeded"}, 1)
-    assert (await front.request("GET /v1/requests/unknown", headers=EVENT_STREAM)).status == 404
+    assert (last["state"], lines.count(":")) == ("succeeded", 1)
+    assert last == (await front.api(f"GET /v1/jobs/{job_id}")).json()
+    assert (await front.request("GET /v1/jobs/unknown", headers=EVENT_STREAM)).status == 404
 
 
 async def test_event_stream_does_not_delay_a_shutdown(harness: Harness) -> None:
     _, front = await start_pods(harness)
-    stream = front.request(f"GET /v1/requests/{await front.send('ocr')}", headers=EVENT_STREAM)
+    stream = front.request(f"GET /v1/jobs/{await front.send('ocr')}", headers=EVENT_STREAM)
     await asyncio.sleep(1)
     started_at = harness.now
     await asyncio.gather(front.terminate(), stream, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""`/v1/requests/<id>`: the status of a durable call, and its cancellation."""
+"""`/v1/jobs/<id>`: the status of a durable call, and its cancellation."""
 
 import asyncio
 from datetime import datetime
@@ -21,7 +21,7 @@ def status_and_reason(response: Response) -> tuple[int, str | None, str | None]:
 
 
 async def cancel(pod: Pod, call_id: str) -> int:
-    return (await pod.api(f"DELETE /v1/requests/{call_id}")).status
+    return (await pod.api(f"DELETE /v1/jobs/{call_id}")).status
 
 
 async def test_request_status_is_pending_until_app_response_is_stored(harness: Harness) -> None:
@@ -40,7 +40,7 @@ async def test_request_status_is_pending_until_app_response_is_stored(harness: H
         assert (status_and_reason(done), done.body, done.error) == ((201, "done", None), b"made", None)
         expected = {"a": "b", "meshq-attempt": "1", "meshq-served-by": "orders/1.0.0/orders-1"}
         assert dict(done.headers).items() >= (expected | {"meshq-message-id": call_id}).items()
-    assert (await checkout.request(f"HEAD /v1/requests/{call_id}?ignored")).status == 201
+    assert (await checkout.request(f"HEAD /v1/jobs/{call_id}/result?ignored")).status == 201
 
 
 async def test_request_status_shows_the_next_attempt_of_a_retried_or_replayed_call(harness: Harness) -> None:
@@ -91,7 +91,7 @@ async def test_cancellation_does_not_overtake_the_dead_letter_of_an_expired_job(
     job_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
     with harness.faults.hold_publishes(orders):
         await asyncio.sleep(3)
-        assert (await checkout.api(f"DELETE /v1/requests/{job_id}")).status == 202
+        assert (await checkout.api(f"DELETE /v1/jobs/{job_id}")).status == 202
         await asyncio.sleep(1)
     await asyncio.sleep(1)
 
@@ -185,7 +185,7 @@ async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> Non
     await harness.store.record_accepted("checkout", "orders", ["abc"], 60)
     harness.faults.latency("store", 1)
 
-    reads = [checkout.request("GET /v1/requests/abc") for _ in range(17)]
+    reads = [checkout.request("GET /v1/jobs/abc/result") for _ in range(17)]
     await asyncio.sleep(0.5)
 
     assert checkout.store.calls.count("get_request") == 16

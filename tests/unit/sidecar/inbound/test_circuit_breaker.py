@@ -153,7 +153,7 @@ async def test_cancelled_jobs_do_not_open_the_circuit(harness: Harness) -> None:
     for _ in range(10):
         job_id = await checkout.send("orders")
         await orders.app.next_request()
-        await checkout.api(f"DELETE /v1/requests/{job_id}")
+        await checkout.api(f"DELETE /v1/jobs/{job_id}")
         await harness.until(lambda: not orders.app.in_flight)
     assert await orders.metric("meshq_circuit_openings_total") == 0
 

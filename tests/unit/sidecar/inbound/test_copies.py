@@ -196,7 +196,7 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
     job_id = await shop.send("orders", headers={"Meshq-Key": "a"})
     request, update_jobs = await orders.app.next_request(), harness.store.update_jobs
     await asyncio.sleep(1.2)
-    await shop.api(f"DELETE /v1/requests/{job_id}")
+    await shop.api(f"DELETE /v1/jobs/{job_id}")
 
     async def fail_during_read(*args: Any) -> object:
         records = await update_jobs(*args)

@@ -502,7 +502,7 @@ async def test_cancelled_call_is_not_started(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pause(orders)
     cancelled, started_id = await send_many(checkout, 2)
-    assert (await checkout.api(f"DELETE /v1/requests/{cancelled}")).status == 204
+    assert (await checkout.api(f"DELETE /v1/jobs/{cancelled}")).status == 204
 
     await resume(orders)
 

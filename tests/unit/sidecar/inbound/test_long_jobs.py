@@ -74,7 +74,7 @@ async def test_cancelled_long_job_frees_its_slot(harness: Harness) -> None:
     first_id, second_id = [await checkout.send("orders", "POST /long") for _ in range(2)]
     await asyncio.sleep(30)
 
-    await checkout.api(f"DELETE /v1/requests/{first_id}")
+    await checkout.api(f"DELETE /v1/jobs/{first_id}")
 
     await harness.until(lambda: list_running(orders) == [second_id])
 

@@ -165,7 +165,7 @@ async def test_cancelled_calls_do_not_block_their_ordering_key(harness: Harness)
     sent = await send(checkout, "a1", "a2", "a3", "a4")
     first = await expect(orders, "a1")
     for call_id in sent[1:3]:
-        assert (await checkout.api(f"DELETE /v1/requests/{call_id}")).status == 204
+        assert (await checkout.api(f"DELETE /v1/jobs/{call_id}")).status == 204
 
     first.respond()
 

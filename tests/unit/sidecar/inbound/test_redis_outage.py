@@ -83,7 +83,7 @@ async def test_job_that_was_cancelled_between_two_outages_does_not_start(harness
     async with redis_outage(harness):
         job_id = await shop.send("ocr", headers={"Meshq-Delay": "22s"})
     await asyncio.sleep(12)
-    assert (await shop.api(f"DELETE /v1/requests/{job_id}")).status == 204
+    assert (await shop.api(f"DELETE /v1/jobs/{job_id}")).status == 204
     async with redis_outage(harness):
         await asyncio.sleep(10)
     await asyncio.sleep(3)
@@ -243,7 +243,7 @@ async def test_cancellation_is_not_confirmed_while_a_start_may_be_unrecorded(har
         async with redis_outage(harness):
             job_id = await shop.send("ocr")
             await ocr.app.next_request()
-            cancellation = shop.api(f"DELETE /v1/requests/{job_id}")
+            cancellation = shop.api(f"DELETE /v1/jobs/{job_id}")
             await asyncio.sleep(2)
         assert (await cancellation).status == 202
     await asyncio.sleep(3)

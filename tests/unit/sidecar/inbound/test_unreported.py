@@ -71,7 +71,7 @@ async def test_next_instance_reports_the_brokers_dead_letter(harness: Harness, a
     if action == "replay":
         await replay(harness)
     elif action == "cancel":
-        await front.api(f"DELETE /v1/requests/{job_id}")
+        await front.api(f"DELETE /v1/jobs/{job_id}")
     await start_healthy_instance(harness)
     assert await observe(harness, front, job_id) == expected
 

@@ -172,7 +172,7 @@ async def test_only_call_and_publish_paths_accept_a_host_header_from_outside_the
 
     assert (await checkout.call("orders", headers=host)).status == 200
     assert (await checkout.publish("orders.placed", headers=host)).status == 202
-    for target in ("/v1/self", "/v1/services", "/", "/v1/requests/abc", "/v1/subscriptions", "/v1/link"):
+    for target in ("/v1/self", "/v1/services", "/", "/v1/jobs/abc/result", "/v1/subscriptions", "/v1/link"):
         assert (await checkout.request(f"GET {target}", headers=host)).status == 421, target
 
 
@@ -293,6 +293,7 @@ async def test_dns_rebinding_is_rejected_if_the_origins_setting_is_local(harness
 # --- MESHQ_API_TOKEN and the CSRF protection header -------------------------------------------------------------------
 
 MUTATING_REQUESTS = {
+    "DELETE /v1/jobs/abc": 404,
     "DELETE /v1/requests/abc": 404,
     "PUT /v1/subscriptions/a": 400,
     "DELETE /v1/subscriptions/a": 404,
@@ -380,7 +381,7 @@ async def test_wrong_method_gets_405_with_an_allow_header(harness: Harness) -> N
         ("POST /v1/self/drain/wait", "GET, HEAD"),
         ("DELETE /v1/services", "GET, HEAD"),
         ("POST /v1/link", "GET"),
-        ("POST /v1/requests/abc", "GET, HEAD, DELETE"),
+        ("POST /v1/jobs/abc", "GET, HEAD, DELETE"),
     ]:
         response = await orders.api(operation)
         assert (response.status, response.headers["Allow"]) == (405, allow), operation
@@ -391,7 +392,7 @@ async def test_wrong_method_gets_405_with_an_allow_header(harness: Harness) -> N
 async def test_unknown_path_gets_404(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
 
-    for target in ("/", "/v1", "/v1/", "/v1/requests", "/v1/subscriptionsx", "/v1/self/x", "/v2/self"):
+    for target in ("/", "/v1", "/v1/", "/v1/jobsx", "/v1/jobs/abc/x", "/v1/subscriptionsx", "/v1/self/x", "/v2/self"):
         response = await checkout.request(f"GET {target}")
         assert (response.status, response.headers["Content-Type"]) == (404, "application/problem+json"), target
 

@@ -1,0 +1,112 @@
+"""`/v1/jobs`: a job's resource, the listing, and held requests."""
+
+import asyncio
+import json
+
+import pytest
+
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq_sidecar.api.job_waits import POLL_SECONDS
+from tests.support.harness import Harness
+
+WAIT = {"Prefer": "wait=60"}
+
+
+@pytest.mark.parametrize(("state", "status"), [("succeeded", 201), ("failed", 422), ("cancelled", 410)])
+async def test_waiters_on_any_instance_learn_of_the_end_at_once(harness: Harness, state: str, status: int) -> None:
+    ocr = await harness.start("ocr")
+    ocr.app.respond_with(status)
+    fronts = [await harness.start_client("front") for _ in range(2)]
+    job_id = await fronts[0].send("ocr", headers={"Meshq-Delay": "1h" if state == "cancelled" else "2s"})
+    resources = [front.api(f"GET /v1/jobs/{job_id}", headers=WAIT) for front in fronts]
+    results = [front.api(f"GET /v1/jobs/{job_id}/result", headers=WAIT) for front in fronts]
+    await asyncio.sleep(2)
+    if state == "cancelled":
+        await harness.control(f"DELETE /v1/jobs/{job_id}")
+
+    await asyncio.wait_for(asyncio.gather(*resources, *results), 0.1)
+
+    (listed,) = (await harness.control("GET /v1/jobs")).json()["jobs"]
+    assert (listed["state"], "error" in listed) == (state, state == "failed")
+    for resource, result in zip(resources, results, strict=True):
+        assert ((await resource).status, (await resource).json()) == (200, listed)
+        assert ((await result).status, (await result).headers["Meshq-Job-State"]) == (status, state)
+
+
+async def test_poll_covers_a_lost_notification(harness: Harness) -> None:
+    ocr, front = await harness.start("ocr"), await harness.start_client("front")
+    with harness.faults.outage("store", method="wait_for_job_changes"):
+        result = front.api(f"GET /v1/jobs/{await front.send('ocr')}/result", headers=WAIT)
+        await asyncio.sleep(1)
+        (await ocr.app.next_request()).respond()
+        assert (await asyncio.wait_for(result, POLL_SECONDS)).status == 200
+
+
+async def test_wait_outlasts_a_redis_outage_and_ends_with_its_time_or_the_sidecar(harness: Harness) -> None:
+    await harness.start("ocr")
+    front, other = await harness.start_client("front"), await harness.start_client("front")
+    operation = f"GET /v1/jobs/{await front.send('ocr')}"
+    await asyncio.sleep(1)
+    started_at = harness.now
+    with harness.faults.outage("store"):
+        waits = [pod.api(operation, headers={"Prefer": "wait=8"}) for pod in (front, other)]
+        assert (await front.api(operation)).error == "unavailable"
+        await asyncio.sleep(3)
+    assert [(await wait).json()["state"] for wait in waits] == ["running"] * 2
+    assert harness.now - started_at == pytest.approx(8, abs=0.1)
+
+    wait = front.api(operation, headers=WAIT)
+    await asyncio.sleep(1)
+    await asyncio.wait_for(front.terminate(), 3)
+    assert (await wait).json()["state"] == "running"
+
+
+async def test_resource_outlives_the_result(harness: Harness) -> None:
+    harness.retention = RetentionLimits(tombstone_ttl=2)
+    ocr, front = await harness.start("ocr"), await harness.start_client("front", MESHQ_RESULT_TTL="2s")
+    ocr.app.respond_with(200)
+    job_id = await front.send("ocr")
+    for result_status in (410, 404):
+        await asyncio.sleep(3)
+        assert (await front.result(job_id)).status == result_status
+        assert (await front.api(f"GET /v1/jobs/{job_id}")).json()["state"] == "succeeded"
+
+
+async def test_listing_has_only_the_matching_jobs_of_this_service(harness: Harness) -> None:
+    ocr, front = await harness.start("ocr"), await harness.start_client("front")
+    await ocr.send("ocr", "POST /scan")
+    scan = await front.send("ocr", "POST /scan/7")
+    later = await front.send("ocr", headers={"Meshq-Delay": "1h", "Meshq-Label": "a=1"})
+
+    expected = {
+        "": {scan, later},
+        "path=/scan": {scan},
+        "state=scheduled": {later},
+        "label=a=1": {later},
+        "parent=x": set(),
+    }
+    for filters, job_ids in expected.items():
+        page = (await front.api(f"GET /v1/jobs?service=ocr&{filters}")).json()
+        assert {job["id"] for job in page["jobs"]} == job_ids
+    for query in (
+        "",
+        "service=A!",
+        *(f"service=ocr&{bad}" for bad in ("state=done", "limit=0", "caller=ocr", "service=a")),
+    ):
+        assert (await front.api(f"GET /v1/jobs?{query}")).error == "bad-request"
+
+
+async def test_former_paths_keep_their_responses(harness: Harness) -> None:
+    ocr, front = await harness.start("ocr"), await harness.start_client("front")
+    job_id = await front.send("ocr")
+    await ocr.app.next_request()
+    path = f"/v1/requests/{job_id}"
+    assert (await ocr.api(f"PUT /v1/messages/{job_id}/progress", json={"percent": 1})).status == 204
+    assert (await front.api(f"GET {path}")).json()["status"] == "pending"
+    assert (await front.api(f"DELETE {path}")).status == 202
+
+    events = await front.api(f"GET {path}", headers={"Accept": "text/event-stream"})
+    last_event = json.loads(events.body.rpartition(b"data:")[2])
+    assert last_event == {"id": job_id, "status": "failed", "state": "cancelled", "reason": "cancelled"}
+    response = await front.api(f"GET {path}")
+    assert (response.status, response.error, response.headers["Meshq-Job-State"]) == (410, "bad-request", "cancelled")
