@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Hashable
 from functools import lru_cache
 from typing import NamedTuple
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -160,6 +160,9 @@ class PathAddress(NamedTuple):
 def split_path(target: bytes) -> PathAddress:
     """Split `/v1/call/<address>/<path>?<query>`, leaving the app's path and query unchanged.
 
+    Clients that are generated from OpenAPI cannot put a slash in a path parameter, and send `orders%2Fa%2Fb` as the
+    only segment. That is decoded once. It is unambiguous, because no address contains a slash.
+
     Raises:
         ProblemError: The address is invalid (`bad-address`).
     """
@@ -167,8 +170,18 @@ def split_path(target: bytes) -> PathAddress:
     segment = rest.partition(b"?")[0].partition(b"/")[0]
     path = rest[len(segment) :]
     if not path.startswith(b"/"):
-        path = b"/" + path
+        segment, path = _split_only_segment(segment, query=path)
     return PathAddress(_parse_address_segment(segment), path, PATH_PREFIX + segment)
+
+
+def _split_only_segment(segment: bytes, query: bytes) -> tuple[bytes, bytes]:
+    """Return the address as it was written, and the app's target. `query` is empty or starts with `?`."""
+    address, _, encoded_target = segment.replace(b"%2f", b"%2F").partition(b"%2F")
+    # Characters that a target cannot contain (RFC 3986, section 3.3), such as line breaks, stay encoded.
+    target = quote_from_bytes(unquote_to_bytes(encoded_target), safe="/?%:@!$&'()*+,;=").encode()
+    if query and b"?" in target:
+        query = b"&" + query.removeprefix(b"?")
+    return address, b"/" + target + query
 
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly

@@ -45,10 +45,23 @@ def test_call_path_splits_into_address_and_target(target: bytes, address: str, p
 
 
 @pytest.mark.parametrize(
+    ("encoded", "path"),
+    [
+        (b"%2Fa%2fb", b"/a/b"),
+        (b"%2Fa%252Fb?c=%2F", b"/a%2Fb?c=%2F"),
+        (b"%2Fa%3Fb%3D1?c=2", b"/a?b=1&c=2"),
+        (b"%2Fa%20b%0D%0A%23%C3%A9", b"/a%20b%0D%0A%23%C3%A9"),
+    ],
+)
+def test_call_path_that_is_encoded_as_one_segment_is_decoded_once(encoded: bytes, path: bytes) -> None:
+    assert split_path(b"/v1/call/orders%402" + encoded) == (parse_address("orders@2"), path, b"/v1/call/orders%402")
+
+
+@pytest.mark.parametrize(
     "target",
     [
         b"/v1/call/", b"/v1/call//a", b"/v1/call/?a", b"/v1/call/Orders/a", b"/v1/call/orders@/a", b"/v1/call/orders@x/a",
-        b"/v1/call/reply/a", b"/v1/call/%C3%A9/a", b"/v1/call/\xc3\xa9/a", b"/v1/call/orders%2Fa", b"/v1/call/orders%00/a",
+        b"/v1/call/reply/a", b"/v1/call/%C3%A9/a", b"/v1/call/\xc3\xa9/a", b"/v1/call/orders%2Fa/", b"/v1/call/orders%00/a",
         b"/v1/call/orders%zz/a",
     ],
 )  # fmt: skip
