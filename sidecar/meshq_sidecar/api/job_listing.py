@@ -20,7 +20,7 @@ def parse_job_query(query_string: str, caller: str) -> JobQuery:
     Raises:
         ProblemError: A parameter is missing, unknown or invalid.
     """
-    parameters = parse_qs(query_string)
+    parameters = parse_qs(query_string, keep_blank_values=True)  # an empty `label` must not match every job
     for name, values in parameters.items():
         if name not in _SINGLE_PARAMETERS + _REPEATABLE_PARAMETERS:
             known_names = ", ".join(_SINGLE_PARAMETERS + _REPEATABLE_PARAMETERS)
@@ -38,7 +38,8 @@ def parse_job_query(query_string: str, caller: str) -> JobQuery:
     if not states <= set(JobState):
         raise problem_error(Code.BAD_REQUEST, f"state: use {', '.join(JobState)}")
     with as_problem_error(Code.BAD_REQUEST, "limit"):
-        limit = int(single.get("limit", JobQuery().limit))
+        limit_text = single.get("limit", str(JobQuery().limit))
+        limit = int(limit_text) if limit_text.isdecimal() else 0
         if not 1 <= limit <= MAX_JOBS_PER_PAGE:
             raise ValueError(f"use a number from 1 to {MAX_JOBS_PER_PAGE}")
     return JobQuery(
