@@ -1,4 +1,4 @@
-"""docs/reference/sidecar-api.md is written by hand, so this test keeps its error table in step with the code."""
+"""The error table in docs/reference/sidecar-api.md is written by hand, so this test keeps it in step with the code."""
 
 import re
 

@@ -22,6 +22,8 @@ from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq_sidecar.api.aliases import PATH_PREFIXES as ALIAS_PREFIXES
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
 from meshq_sidecar.api.jobs import PATH as JOBS_PATH
+from meshq_sidecar.api.openapi import PATH as OPENAPI_PATH
+from meshq_sidecar.api.openapi import handle_openapi
 from meshq_sidecar.api.probes import Checks
 from meshq_sidecar.api.services import PATH as SERVICES_PATH
 from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS_PATH
@@ -70,6 +72,7 @@ class ApiRouter:
             SELF_PATH + b"/drain": ((b"POST",), self.drain_handler),
             SELF_PATH + b"/drain/wait": (READ_METHODS, self.drain_wait_handler),
             LINK_PATH: ((b"GET",), self.link_handler),
+            OPENAPI_PATH: (READ_METHODS, handle_openapi),
         }
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -102,7 +105,7 @@ class ApiRouter:
             self._dispatch(path, exchange, parsed_headers, target)
         else:
             hint = (
-                "the API is under /v1/: services, self, link, publish/<event>, subscriptions, jobs; "
+                "the API is under /v1/: services, self, link, publish/<event>, subscriptions, jobs, openapi.json; "
                 "calls go to /v1/call/<service>[@<selector>]/<path>"
             )
             exchange.respond(not_found_response(hint))
