@@ -50,7 +50,7 @@ def running_example(
     """
     if "command: node" in (EXAMPLES / name / "mesh.yaml").read_text():
         require_program("node")
-    shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__"))
+    shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__", "node_modules"))
     change(folder / name)
     sidecar_urls, app_urls, replicas = reassign_ports(folder / name / "mesh.yaml", free_port_block())
     with running_dev(folder / name, "--control-port", "0", *arguments, PATH=PATH, **env) as dev:

@@ -1,0 +1,14 @@
+# yaml-language-server: $schema=../../docs/reference/schemas/mesh.schema.json
+# Jobs from TypeScript:   npm ci && npm run build && meshq dev mesh.yaml
+mesh: summaries
+
+apps:
+  - service: web
+    version: 1.0.0
+    command: node dist/web.js
+    port: 8000
+    subscribe: [{event: batch.finished, path: /on/finished}]
+
+  - service: worker
+    version: 1.0.0
+    command: node dist/worker.js
