@@ -577,7 +577,8 @@ class Mesh:
         filters += [("label", f"{name}={value}") for name, value in (labels or {}).items()]
         cursor: str | None = ""
         while cursor is not None:
-            page = await self.api_request("GET", "/v1/jobs?" + urlencode([*filters, ("before", cursor)]))
+            query = urlencode([(name, value) for name, value in (*filters, ("before", cursor)) if value])
+            page = await self.api_request("GET", f"/v1/jobs?{query}")
             for job in page["jobs"]:
                 yield parse_job_status(job)
             cursor = page["next"]

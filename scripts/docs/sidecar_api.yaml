@@ -210,6 +210,7 @@ paths:
             The job, in any state. With `Accept: text/event-stream`, a [stream](#event-stream) with the job in each event
           headers:
             Meshq-Index: {schema: *string, description: An opaque value that changes with the job}
+            Retry-After: {schema: *string, description: "For an unfinished job, the seconds to pause unless the request was held"}
             Cache-Control: {schema: *string, description: "`no-store`, on an event stream"}
             Meshq-Message-Id: *message-id
             Preference-Applied: *applied
@@ -229,8 +230,8 @@ paths:
         "202":
           description: The job may be running, and will be [aborted](../jobs/lifecycle.md#cancellation)
           headers: &id-header {Meshq-Message-Id: *message-id}
-          content: &pending
-            application/json: {schema: {$ref: "#/components/schemas/PendingResult"}}
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Job"}}
         "204": {description: "The job is cancelled, and is not running", headers: *id-header}
         "404": *unknown-job
         "409": {<<: *error, description: The job has already succeeded or failed}
@@ -256,7 +257,8 @@ paths:
             Meshq-Error: *error-code
             Retry-After: *retry-after
             Preference-Applied: *applied
-          content: *pending
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/PendingResult"}}
         2XX: {description: The app's response, headers: *result-headers, content: *any-content}
         default:
           description: The app's last response or, with `Meshq-Error`, an error such as 410 `cancelled`

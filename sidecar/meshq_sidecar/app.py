@@ -50,10 +50,12 @@ from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.settings import Settings
 from meshq_sidecar.api import access_log
-from meshq_sidecar.api.aliases import handle_alias
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
-from meshq_sidecar.api.job_waits import JobWaits
-from meshq_sidecar.api.jobs import JobsApi
+from meshq_sidecar.api.jobs.aliases import handle_alias
+from meshq_sidecar.api.jobs.handler import JobsApi
+from meshq_sidecar.api.jobs.notifications import JobNotifications
+from meshq_sidecar.api.jobs.sent_jobs import SentJobs
+from meshq_sidecar.api.jobs.waits import JobWaits
 from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, build_zone
 from meshq_sidecar.api.probes import PodProbes
 from meshq_sidecar.api.routes import AdminApi, ApiRouter
@@ -86,11 +88,9 @@ from meshq_sidecar.inbound.unwritten import publish_unwritten
 from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
-from meshq_sidecar.outbound.job_notifications import JobNotifications
 from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
-from meshq_sidecar.outbound.sent_jobs import SentJobs
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
 from meshq_sidecar.peer_to_peer.broker import PeerBroker
 from meshq_sidecar.subscriptions.manager import SubscriptionManager

@@ -52,5 +52,5 @@ async def test_listing_follows_all_pages(harness: Harness) -> None:
     mesh = (await harness.start_client("checkout")).sdk()
     await mesh.send("orders", "POST /", delay=60)
     jobs = [await mesh.send("orders", "POST /", delay=60, labels={"tenant": "a&b"}) for _ in range(51)]
-    listed = [status.id async for status in mesh.jobs("orders", state="scheduled", labels={"tenant": "a&b"})]
+    listed = [status.id async for status in mesh.jobs("orders", labels={"tenant": "a&b"})]
     assert sorted(listed) == sorted(job.id for job in jobs)

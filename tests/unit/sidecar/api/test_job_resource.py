@@ -6,7 +6,7 @@ import json
 import pytest
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq_sidecar.api.job_waits import POLL_SECONDS
+from meshq_sidecar.api.jobs.waits import POLL_SECONDS
 from tests.support.harness import Harness
 
 WAIT = {"Prefer": "wait=60"}
@@ -91,7 +91,10 @@ async def test_listing_has_only_the_matching_jobs_of_this_service(harness: Harne
     for query in (
         "",
         "service=A!",
-        *(f"service=ocr&{bad}" for bad in ("state=done", "limit=0", "caller=ocr", "service=a")),
+        *(
+            f"service=ocr&{bad}"
+            for bad in ("state=done", "limit=0", "path=scan", "before=x", "label=", "caller=ocr", "service=a")
+        ),
     ):
         assert (await front.api(f"GET /v1/jobs?{query}")).error == "bad-request"
 
@@ -103,7 +106,7 @@ async def test_former_paths_keep_their_responses(harness: Harness) -> None:
     path = f"/v1/requests/{job_id}"
     assert (await ocr.api(f"PUT /v1/messages/{job_id}/progress", json={"percent": 1})).status == 204
     assert (await front.api(f"GET {path}")).json()["status"] == "pending"
-    assert (await front.api(f"DELETE {path}")).status == 202
+    assert (await front.api(f"DELETE {path}")).json() == {"id": job_id, "status": "pending", "cancelRequested": True}
 
     events = await front.api(f"GET {path}", headers={"Accept": "text/event-stream"})
     last_event = json.loads(events.body.rpartition(b"data:")[2])

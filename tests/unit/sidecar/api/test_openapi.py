@@ -11,7 +11,7 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from meshq.core.subscriptions.parser import SUBSCRIPTION_KEYS
-from meshq_sidecar.api.aliases import PATH_PREFIXES as ALIAS_PREFIXES
+from meshq_sidecar.api.jobs.aliases import PATH_PREFIXES as ALIAS_PREFIXES
 from tests.support import ROOT
 from tests.support.harness import Harness, Pod, Response
 
@@ -114,7 +114,7 @@ async def test_sidecar_serves_no_undocumented_path_or_method(harness: Harness) -
     web = await harness.start_client("web")
     api = await load_api(web)
     # The handlers parse their own paths, so every string in their source is a candidate for a path segment.
-    source = "".join(file.read_text() for file in (ROOT / "sidecar" / "meshq_sidecar" / "api").glob("*.py"))
+    source = "".join(file.read_text() for file in (ROOT / "sidecar" / "meshq_sidecar" / "api").rglob("*.py"))
     suffixes = set(re.findall(r'"(?:/v1)?/?([a-z][a-z./-]*?)/?"', source))
     paths = {f"{parent}/{suffix}" for parent in ("/v1", "/v1/self", "/v1/jobs/a") for suffix in suffixes}
     paths |= {f"/v1/{suffix}/a" for suffix in suffixes}

@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from meshq_sidecar.outbound import sent_jobs
+from meshq_sidecar.api.jobs import sent_jobs
 from tests.support.harness import Harness, Pod, Response
 
 HOUR = 3600

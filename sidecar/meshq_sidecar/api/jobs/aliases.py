@@ -1,15 +1,24 @@
 """The undocumented former paths of jobs, `/v1/requests/<id>` and `/v1/messages/<id>/progress`, and their responses."""
 
+import json
 from typing import Any
 
 from meshq.core.delivery.results import CANCELLED_PROBLEM, CANCELLED_REASON
 from meshq.core.errors import Code
-from meshq.core.http import READ_METHODS, HttpResponse, SplitHeaders, get_error_code, problem_response
+from meshq.core.http import (
+    READ_METHODS,
+    HttpResponse,
+    SplitHeaders,
+    get_error_code,
+    get_header,
+    json_response,
+    problem_response,
+)
 from meshq.core.jobs import JobState
 from meshq.interfaces import HttpExchange
-from meshq_sidecar.api.job_responses import describe_pending
-from meshq_sidecar.api.jobs import PATH, Format, JobsApi
-from meshq_sidecar.outbound.sent_jobs import SentJob
+from meshq_sidecar.api.jobs.handler import PATH, Format, JobsApi
+from meshq_sidecar.api.jobs.responses import describe_pending
+from meshq_sidecar.api.jobs.sent_jobs import SentJob
 
 PATH_PREFIXES = (b"/v1/requests/", b"/v1/messages/")
 
@@ -35,6 +44,9 @@ def _describe_event(job: SentJob, now_ms: int) -> dict[str, Any]:
 
 
 def _adapt_response(response: HttpResponse) -> HttpResponse:
+    is_pending_cancellation = response.status == 202 and get_header(response.headers, b"meshq-request-status") is None
+    if is_pending_cancellation and (job_id := json.loads(response.body).get("id")):
+        return json_response({"id": job_id, "status": "pending", "cancelRequested": True}, 202)
     if get_error_code(response) != Code.CANCELLED:
         return response
     adapted = problem_response(410, "Gone", CANCELLED_PROBLEM.detail)

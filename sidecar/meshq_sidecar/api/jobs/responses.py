@@ -9,9 +9,9 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, json_response, problem_response
 from meshq.core.jobs import Job, describe_job
 from meshq.core.labels import split_labels
-from meshq.interfaces import BlobError, BlobMissingError, BlobUnavailableError
+from meshq.interfaces import BlobError, BlobMissingError, BlobUnavailableError, StoreUnavailableError
 from meshq.messaging.durable.claim_check import ClaimCheck
-from meshq_sidecar.outbound.sent_jobs import SentJob, decode_result
+from meshq_sidecar.api.jobs.sent_jobs import SentJob, decode_result
 
 
 def describe(job: SentJob, now_ms: int) -> dict[str, Any]:
@@ -26,11 +26,13 @@ def get_index(job: SentJob, now_ms: int) -> str:
 
 
 def resource_response(job: SentJob, now_ms: int) -> HttpResponse:
+    """Return a job's resource. Raises `StoreUnavailableError` if its record is unreadable."""
     if job.record is None:
-        detail = "the job was accepted, but Redis is unavailable or has lost its state: retry shortly"
-        return Problem(Code.UNAVAILABLE, detail).as_response()
+        raise StoreUnavailableError("the job was accepted, but its record is unreachable or is being restored")
     response = json_response(describe(job, now_ms))
     response.headers.append((b"Meshq-Index", get_index(job, now_ms).encode()))
+    if not job.is_finished:
+        response.headers.append((b"Retry-After", b"1"))
     return response
 
 

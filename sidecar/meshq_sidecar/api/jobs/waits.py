@@ -20,10 +20,10 @@ from meshq.core.streams import BodyStream
 from meshq.interfaces import Clock, StoreUnavailableError
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
-from meshq_sidecar.api.job_responses import get_index
+from meshq_sidecar.api.jobs.notifications import STORE_RETRY_SECONDS, JobNotifications, Listener
+from meshq_sidecar.api.jobs.responses import get_index
+from meshq_sidecar.api.jobs.sent_jobs import SentJob, SentJobs, as_running
 from meshq_sidecar.inbound.parents import FOLLOW_INTERVAL_SECONDS, Child, Parents
-from meshq_sidecar.outbound.job_notifications import STORE_RETRY_SECONDS, JobNotifications, Listener
-from meshq_sidecar.outbound.sent_jobs import SentJob, SentJobs, as_running
 
 POLL_SECONDS = 5.0
 """How often a waiter reads its job without a notification."""

@@ -25,14 +25,14 @@ from meshq.interfaces import Clock, HttpExchange, StoreFullError, StoreUnavailab
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.jobs import CancelOutcome
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.api.job_listing import list_jobs, parse_job_query
-from meshq_sidecar.api.job_responses import describe, resource_response, result_response, unknown_job_response
-from meshq_sidecar.api.job_waits import MAX_WAITERS, DescribeJob, JobRead, JobWaits, ParentRequeuedError
-from meshq_sidecar.api.progress import report_progress
+from meshq_sidecar.api.jobs.listing import list_jobs, parse_job_query
+from meshq_sidecar.api.jobs.notifications import STORE_RETRY_SECONDS
+from meshq_sidecar.api.jobs.progress import report_progress
+from meshq_sidecar.api.jobs.responses import describe, resource_response, result_response, unknown_job_response
+from meshq_sidecar.api.jobs.sent_jobs import SentJobs
+from meshq_sidecar.api.jobs.waits import MAX_WAITERS, DescribeJob, JobRead, JobWaits, ParentRequeuedError
 from meshq_sidecar.inbound.parents import parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
-from meshq_sidecar.outbound.job_notifications import STORE_RETRY_SECONDS
-from meshq_sidecar.outbound.sent_jobs import SentJobs
 
 PATH = b"/v1/jobs"
 _METHODS_BY_SUBRESOURCE = {
@@ -170,7 +170,10 @@ class JobsApi:
             case CancelOutcome.FINISHED:
                 return conflict_response("the job has finished and cannot be cancelled")
             case CancelOutcome.REQUESTED:
-                return json_response({"id": job_id, "status": "pending", "cancelRequested": True}, 202)
+                job = await self._jobs.read_with_record(job_id)
+                if job is None or job.record is None:
+                    raise StoreUnavailableError("the cancellation was recorded, but the job cannot be read")
+                return json_response(describe(job, self._clock.mesh_ms()), 202)
             case CancelOutcome.CANCELLED:
                 return HttpResponse(204, headers=[])
 

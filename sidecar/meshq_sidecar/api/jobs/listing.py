@@ -4,11 +4,12 @@ from urllib.parse import parse_qs
 
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse, json_response
-from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState, describe_gaps, describe_job
+from meshq.core.jobs import CURSOR_TIME_DIGITS, MAX_JOBS_PER_PAGE, JobQuery, JobState, describe_gaps, describe_job
 from meshq.core.labels import parse_label_filter
 from meshq.core.names import get_namespace, qualify_name
+from meshq.core.protocol.message import is_valid_message_id
 from meshq.interfaces import Clock
-from meshq_sidecar.outbound.sent_jobs import SentJobs
+from meshq_sidecar.api.jobs.sent_jobs import SentJobs
 
 _SINGLE_PARAMETERS = ("service", "path", "parent", "before", "limit")
 _REPEATABLE_PARAMETERS = ("state", "label")
@@ -42,6 +43,12 @@ def parse_job_query(query_string: str, caller: str) -> JobQuery:
         limit = int(limit_text) if limit_text.isdecimal() else 0
         if not 1 <= limit <= MAX_JOBS_PER_PAGE:
             raise ValueError(f"use a number from 1 to {MAX_JOBS_PER_PAGE}")
+    if not single.get("path", "/").startswith("/"):
+        raise problem_error(Code.BAD_REQUEST, "path: start it with a slash")
+    if "parent" in single and not is_valid_message_id(single["parent"]):
+        raise problem_error(Code.BAD_REQUEST, "parent: use the ID of a job")
+    if "before" in single and not single["before"][:CURSOR_TIME_DIGITS].isdecimal():
+        raise problem_error(Code.BAD_REQUEST, "before: use the field `next` of the previous page")
     return JobQuery(
         service=service,
         caller=caller,
