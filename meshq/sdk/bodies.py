@@ -1,12 +1,14 @@
 """Encodes and decodes bodies: pydantic models, dataclasses, JSON values, bytes and text.
 
 Structured values use JSON, or msgpack if the content type selects it. pydantic is imported only when a type needs it,
-so an app that uses plain dicts never loads it.
+so an app that uses plain dicts never loads it. A typed body is sent only if it decodes to an equal value.
 """
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -21,6 +23,9 @@ BINARY_CONTENT_TYPE = "application/octet-stream"
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 _MSGPACK_CONTENT_TYPES = frozenset({MSGPACK_CONTENT_TYPE, "application/x-msgpack", "application/vnd.msgpack"})
 _JSON_NATIVE_TYPES = (dict, list, str, int, float, bool, type(None))
+_COLLECTION_TYPES = (list, tuple, set, frozenset, deque, Iterator)
+# pydantic's warnings quote the value, and `_check_round_trip` reports any mismatch that matters.
+_DUMP_OPTIONS = {"by_alias": True, "exclude_unset": True, "warnings": False}
 
 MAX_BODY_BYTES = 16 * 2**20
 """Maximum size of a body that the SDK reads or sends, in bytes. A sidecar's own limit (MESHQ_MAX_BODY) is lower."""
@@ -34,6 +39,13 @@ class EncodedBody(NamedTuple):
     body: bytes | None
     content_type: str
     """The Content-Type header value. Empty if there is no body."""
+
+
+class TypedBody(NamedTuple):
+    """A value and the type that its receiver decodes it as."""
+
+    value: Any
+    declared_type: Any
 
 
 class InvalidBodyError(Problem):
@@ -60,12 +72,12 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     """Serialise a value as a request body.
 
     Args:
-        value: A pydantic model, a dataclass, a JSON value, bytes or str. None means no body if `content_type` is
-            unset or JSON. With msgpack it is encoded as nil, and with any other format it is an error.
+        value: A `TypedBody`, a pydantic model, a dataclass, a JSON value, bytes or str. None means no body if
+            `content_type` is unset or JSON. With msgpack it is encoded as nil, and with any other format it is an error.
         content_type: The format to use. Default: binary for bytes, plain text for str, otherwise JSON.
 
     Raises:
-        TypeError: The value cannot be encoded in that format.
+        TypeError: The value cannot be encoded in that format, or a typed part of it would arrive changed.
 
     Examples:
         >>> encode({"a": 1})
@@ -80,6 +92,8 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     if content_type is not None and is_msgpack(content_type):
         return EncodedBody(_to_msgpack(value), content_type)
     if content_type is not None and not _is_json(content_type):
+        if isinstance(value, TypedBody):
+            return encode(value.value, content_type)
         if isinstance(value, str):
             return EncodedBody(value.encode(), content_type)
         raise TypeError(f"a {type(value).__name__} cannot be encoded as {content_type}: pass bytes instead")
@@ -87,7 +101,7 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
         return EncodedBody(body=None, content_type="")
     if isinstance(value, str) and content_type is None:
         return EncodedBody(value.encode(), TEXT_CONTENT_TYPE)
-    return EncodedBody(to_json(value), content_type or JSON_CONTENT_TYPE)
+    return EncodedBody(_to_json(value), content_type or JSON_CONTENT_TYPE)
 
 
 def select_content_type(value: Any, content_type_header: bytes | None) -> str | None:
@@ -101,52 +115,98 @@ def select_content_type(value: Any, content_type_header: bytes | None) -> str | 
     return MSGPACK_CONTENT_TYPE if is_msgpack(content_type_header.decode("latin-1")) else JSON_CONTENT_TYPE
 
 
-def to_json(value: Any) -> bytes:
-    """Serialise a value as compact UTF-8 JSON.
+def check_result(declared_type: Any, result: Any) -> Any:
+    """Return an operation's result, ready for FastAPI to serialise without its unset fields.
 
     Raises:
-        TypeError: The value has no JSON representation, for example because it contains NaN.
+        TypeError: The caller would not decode an equal value.
     """
-    if type(value) in _JSON_NATIVE_TYPES:
-        try:
-            return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
-        except TypeError:
-            pass  # the value contains something that only pydantic can encode, such as a date or a model
-        except (ValueError, RecursionError) as error:  # NaN, a lone surrogate, or a circular reference
-            raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
-    has_schema = is_dataclass(value) or hasattr(value, "model_dump_json")
-    return _dump_with_pydantic(value, type(value) if has_schema else Any)
+    from meshq.sdk.round_trip import mark_fields_to_send
+
+    adapter = get_type_adapter(declared_type)
+    value = mark_fields_to_send(result)
+    _check_round_trip(value, partial(adapter.validate_json, _dump_json(adapter, value)))
+    return value
 
 
-def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
-    adapter = get_type_adapter(expected_type)
+def _to_json(value: Any) -> bytes:
+    """Serialise a value as compact UTF-8 JSON. Raise TypeError like `encode`."""
     try:
-        json_bytes = bytes(adapter.dump_json(value, by_alias=True))
-    except ValueError as error:
+        if type(value) in _JSON_NATIVE_TYPES:
+            with suppress(TypeError):  # it contains something that only pydantic can encode, such as a date or a model
+                return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+        if typed_body := _as_typed_body(value):
+            return _encode_typed(typed_body, _dump_json, json.loads)
+        return _dump_json(get_type_adapter(Any), _expand_models(value))
+    except (ValueError, RecursionError) as error:  # NaN, a lone surrogate, or a circular reference
         raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
-    # pydantic encodes NaN and infinity as null, which the receiver would treat as a missing value.
-    if (
-        b"null" in json_bytes
-        and _may_contain_floats(expected_type)
-        and _contains_non_finite_float(adapter.dump_python(value))
-    ):
-        raise TypeError("the value cannot be encoded as JSON: it contains NaN or infinity")
-    return json_bytes
 
 
-@cache
-def _may_contain_floats(expected_type: Any) -> bool:
-    """Return False if the schema rules out floats, so that the value need not be searched for NaN."""
-    schema = repr(get_type_adapter(expected_type).core_schema)
-    return "'float'" in schema or "'any'" in schema
+def _as_typed_body(value: Any) -> TypedBody | None:
+    """Return the value with its type, or None if it has none. Outside an operation, a model's type is its own class."""
+    if isinstance(value, TypedBody):
+        return value
+    has_schema = hasattr(type(value), "model_dump") or is_dataclass(type(value))
+    return TypedBody(value, type(value)) if has_schema else None
 
 
-def _contains_non_finite_float(value: Any) -> bool:
-    if isinstance(value, float):
-        return not math.isfinite(value)
+def _expand_models(value: Any) -> Any:
+    """Replace the models and dataclasses within an untyped value with their JSON values."""
+    if _as_typed_body(value):
+        return json.loads(_to_json(value))
     if isinstance(value, Mapping):
-        return any(map(_contains_non_finite_float, value.values()))
-    return isinstance(value, list | tuple | set | frozenset) and any(map(_contains_non_finite_float, value))
+        return {key: _expand_models(item) for key, item in value.items()}
+    if isinstance(value, _COLLECTION_TYPES):
+        return list(map(_expand_models, value))
+    if isinstance(value, float) and not math.isfinite(value):  # pydantic would encode it as null
+        raise ValueError("it contains NaN or infinity")
+    _reject_secret(value)
+    return value
+
+
+def _reject_secret(value: Any) -> None:
+    if hasattr(value, "get_secret_value"):
+        raise TypeError("a secret would arrive as asterisks: pass its get_secret_value() to send it")
+
+
+def _encode_typed(body: TypedBody, dump: Callable[[Any, Any], bytes], parse: Callable[[bytes], Any]) -> bytes:
+    """Serialise the typed body of a request or an event. Raise TypeError if it would not arrive equal."""
+    from meshq.sdk.round_trip import mark_fields_to_send
+
+    adapter = get_type_adapter(body.declared_type)
+    value = mark_fields_to_send(body.value)
+    content = dump(adapter, value)
+    # FastAPI parses before it validates. `validate_json` would treat unions and strict fields differently.
+    _check_round_trip(value, partial(adapter.validate_python, parse(content)))
+    return content
+
+
+def _check_round_trip(value: Any, decode_as_receiver: Callable[[], Any]) -> None:
+    """Raise TypeError if the receiver would reject the encoded value, or get another one."""
+    from meshq.sdk.round_trip import find_difference
+
+    try:
+        received = _run_validation(decode_as_receiver)
+    except InvalidBodyError as error:
+        reason = f"the receiver would reject it ({error.detail})"
+    else:
+        difference = find_difference(value, received)
+        if difference is None:
+            return
+        location = ".".join(map(str, difference.path)) or "it"
+        reason = f"{location} {difference.description}"
+    raise TypeError(
+        f"cannot send this {type(value).__name__}: {reason}. "
+        "Its type must decode what it encodes: check its annotations, aliases, serializers and validators"
+    )
+
+
+def _dump_json(adapter: Any, value: Any) -> bytes:
+    return bytes(adapter.dump_json(value, **_DUMP_OPTIONS))
+
+
+def _dump_msgpack(adapter: Any, value: Any) -> bytes:
+    return _to_msgpack(adapter.dump_python(value, **_DUMP_OPTIONS))
 
 
 def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
@@ -243,6 +303,8 @@ def get_type_adapter(expected_type: Any) -> Any:
 
 def _to_msgpack(value: Any) -> bytes:
     try:
+        if typed_body := _as_typed_body(value):
+            return _encode_typed(typed_body, _dump_msgpack, _unpack_msgpack)
         return bytes(msgpack.packb(value, default=_to_msgpack_value))
     except (ValueError, OverflowError, RecursionError) as error:  # an integer over 64 bits, or a circular reference
         raise TypeError(f"the value cannot be encoded as msgpack: {error}") from error
@@ -253,11 +315,11 @@ def _to_msgpack_value(value: Any) -> Any:
 
     Models and dataclasses become dicts. Other values, such as dates, are converted as they would be for JSON.
     """
-    dump = getattr(value, "model_dump", None)
-    if dump is not None:
-        return dump(by_alias=True)
-    if is_dataclass(value) and not isinstance(value, type):
-        return get_type_adapter(type(value)).dump_python(value, by_alias=True)
+    if _as_typed_body(value):
+        return _unpack_msgpack(_to_msgpack(value))
+    if isinstance(value, _COLLECTION_TYPES):
+        return list(value)
+    _reject_secret(value)
     from pydantic_core import PydanticSerializationError, to_jsonable_python
 
     try:

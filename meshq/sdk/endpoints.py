@@ -8,8 +8,9 @@ from typing import Annotated, Any, Concatenate, ParamSpec, Protocol, TypeVar, ov
 
 from fastapi import Body, Depends, Request, Response
 from fastapi.routing import APIRoute
+from pydantic import AfterValidator
 
-from meshq.sdk.bodies import BINARY_CONTENT_TYPE
+from meshq.sdk.bodies import BINARY_CONTENT_TYPE, check_result
 from meshq.sdk.operation import Operation
 
 RAW_BODY_SCOPE_KEY = "meshq.raw_body"
@@ -64,6 +65,13 @@ def build_operation_endpoint(operation: Operation[Any, Any], path: str, handler:
         return Response(result, media_type=BINARY_CONTENT_TYPE)  # FastAPI would encode them as a JSON string
 
     return respond_with_bytes
+
+
+def build_response_model(result_type: Any) -> Any:
+    """Return FastAPI's `response_model` for an operation, which rejects a result that would arrive changed."""
+    if result_type in (bytes, NoneType):
+        return None
+    return Annotated[result_type, AfterValidator(partial(check_result, result_type))]
 
 
 def _annotate_body_parameter(parameter: inspect.Parameter, body_type: Any) -> inspect.Parameter:

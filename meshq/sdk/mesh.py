@@ -20,7 +20,7 @@ from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.url_rewriting import strip_mount_prefix
-from meshq.sdk.bodies import JSON_CONTENT_TYPE, decode
+from meshq.sdk.bodies import JSON_CONTENT_TYPE, TypedBody, decode
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
 from meshq.sdk.job import Job, JobState, JobStatus, parse_job_status
@@ -46,7 +46,7 @@ from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport import manager
 from meshq.sdk.transport.loop_thread import retain_inherited_objects
 from meshq.sdk.transport.manager import SidecarConnection, Transport
-from meshq.sdk.transport.upload import Upload
+from meshq.sdk.transport.upload import Upload, is_upload_source
 from meshq.sdk.views import ServiceView, parse_service_view
 
 B = TypeVar("B")
@@ -917,6 +917,8 @@ def _expand_operation(
         raise TypeError(f"{operation!r} takes its body as the second positional argument, and no `returns`")
     if isinstance(body, str):  # as plain text, an empty string would be a missing body
         options.setdefault("content_type", JSON_CONTENT_TYPE)
+    if operation.body not in (bytes, type(None), Any) and body is not None and not is_upload_source(body):
+        body = TypedBody(body, operation.body)
     return operation.service, operation.route, body, operation.returns
 
 

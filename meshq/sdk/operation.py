@@ -27,7 +27,7 @@ class Operation(Generic[In, Out]):
     """A service's route with the types of its body and result, which the service and its callers share.
 
     Pass it to `Mesh.call`, `Mesh.send` and `Service.implement`. A type is a model, a dataclass, bytes, or a JSON type
-    such as `str` or `list[float]`.
+    such as `str` or `list[float]`. A body or result arrives equal, or its sender gets a `TypeError`.
 
     Args:
         service: The service name with an optional version selector, such as `orders@2`.
@@ -128,6 +128,8 @@ def _format_param(value: object) -> str:
         return str(value).lower()
     if isinstance(value, timedelta):
         return f"PT{value.total_seconds():f}S"
+    if hasattr(value, "get_secret_value"):
+        raise TypeError("a secret in a URL would arrive as asterisks: pass its get_secret_value() to send it")
     if isinstance(value, bytes | Mapping | list | tuple | set) or is_dataclass(value) or hasattr(value, "model_dump"):
         raise TypeError(f"{value!r} cannot be used in a URL: pass a string or a number")
     return value.isoformat() if isinstance(value, date | time) else str(value)

@@ -18,7 +18,6 @@ from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from functools import partial
 from hmac import compare_digest
-from types import NoneType
 from typing import Annotated, Any, Literal, Self, TypeVar, overload
 
 from fastapi import Depends, FastAPI, Request, Response, params
@@ -41,6 +40,7 @@ from meshq.sdk.endpoints import (
     Function,
     HandlerDecorator,
     build_operation_endpoint,
+    build_response_model,
 )
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
@@ -127,7 +127,8 @@ class Service(FastAPI):
         """Return a decorator that adds a function as the handler of a typed operation.
 
         If the operation has a body, the function's first parameter receives it. The other parameters work as in any
-        FastAPI route. The body and the result are validated against the operation's types.
+        FastAPI route. The body and the result are validated against the operation's types. A result that the caller
+        would not decode as an equal value fails the request with a `TypeError`.
 
         Args:
             operation: An operation of this service.
@@ -148,7 +149,8 @@ class Service(FastAPI):
             raise ValueError(f"{self.name} cannot implement {operation!r}, which belongs to another service")
         method, target = parse_operation(operation.route)
         path, _, _ = target.partition("?")
-        response_model = None if operation.returns in (bytes, NoneType) else operation.returns
+        response_model = build_response_model(operation.returns)
+        options.setdefault("response_model_exclude_unset", True)
 
         def register(function: F) -> F:
             endpoint = build_operation_endpoint(operation, path, function)

@@ -155,9 +155,9 @@ class Quote(BaseModel):
 
 @pytest.mark.parametrize("price", [float("nan"), float("inf")])
 def test_nan_and_infinity_raise_instead_of_becoming_null(price: float) -> None:
-    assert encode(Quote(price=1.5)).body == b'{"price":1.5,"note":null}'
+    assert encode(Quote(price=1.5, note=None)).body == b'{"price":1.5,"note":null}'
     for value in ({"price": price}, Quote(price=price), {"at": date(2026, 1, 2), "price": price}, [Quote(price=price)]):
-        with pytest.raises(TypeError, match="cannot be encoded as JSON"):
+        with pytest.raises(TypeError, match=r"cannot be encoded as JSON|cannot send this Quote.*price"):
             encode(value)
 
 

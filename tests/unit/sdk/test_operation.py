@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, SecretStr
 
 from meshq import AppError, Context, Mesh, Operation, Service, batch
 from meshq.sdk.operation import Route, apply_params, parse_operation
@@ -44,6 +44,7 @@ def test_url_params_are_encoded_in_a_format_that_handlers_can_parse() -> None:
         ({"id": ".."}, ValueError),
         ({"id": 1, "filter": {"a": 1}}, TypeError),
         ({"id": b"1"}, TypeError),
+        ({"id": SecretStr("1")}, TypeError),
     ],
 )
 def test_params_that_cannot_be_url_encoded_raise(params: dict[str, Any], error: type[Exception]) -> None:
