@@ -110,7 +110,7 @@ $(addprefix test-all-,$(test-suites)): need-all-test-tools
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
 
-test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff
+test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff build/migration/celery
 	@$(call run-suite,$(call workers,3) --one-rabbitmq)
 
 test-all-apps: try-llama

@@ -5,6 +5,7 @@ the task name in a header and a JSON body: [args, kwargs, embed]. An app receive
 {...}}. See docs/jobs/migrate-from-celery.md.
 """
 
+import base64
 import json
 import math
 import re
@@ -12,6 +13,7 @@ from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -61,8 +63,11 @@ def unwrap_task(request: Request) -> Request:
         raise ConversionError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
     _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
     args, kwargs, _ = _split_json_items(text)
-    body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
-    return replace(request, body=body, deadline_ms=_parse_time_header(headers, b"expires"))
+    original = f'{{"args": {args}, "kwargs": {kwargs}}}'
+    body = _to_plain_json(original)
+    if body != original:  # only the original tells a UUID from a string, which a task without annotations needs
+        body = f'{body.removesuffix("}")}, "encoded": {original}}}'
+    return replace(request, body=body.encode(), deadline_ms=_parse_time_header(headers, b"expires"))
 
 
 def get_task_id(headers: Headers) -> str:
@@ -236,7 +241,7 @@ def decode_task_result(body: bytes) -> HttpResponse | None:
     return HttpResponse(
         200 if task_result["status"] == "SUCCESS" else 500,
         [JSON_CONTENT_TYPE],
-        _split_json_members(text)["result"].encode(),
+        _to_plain_json(_split_json_members(text)["result"]).encode(),
     )
 
 
@@ -253,6 +258,35 @@ def _parse_json(body: bytes | None) -> tuple[str, Any]:
         return text, json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ConversionError(f"the body is not JSON: {error}") from error
+
+
+def _to_plain_json(text: str) -> str:
+    """Replace the type envelopes of Celery's serializer (`kombu.utils.json`) with their values.
+
+    JSON without an envelope keeps its exact text. JSON with one was written by Python, so its numbers survive parsing.
+
+    Raises:
+        ConversionError: An envelope is malformed.
+    """
+    if '"__type__"' not in text:
+        return text
+    try:
+        value = json.loads(text, object_hook=_unwrap_envelope)
+        return text if value == json.loads(text) else json.dumps(value)
+    except (ValueError, RecursionError) as error:
+        raise ConversionError(f"a value with a __type__ is malformed: {error}") from error
+
+
+def _unwrap_envelope(members: dict[str, Any]) -> Any:
+    if members.keys() != {"__type__", "__value__"}:
+        return members
+    match members["__type__"], members["__value__"]:
+        case "uuid", {"hex": str(digits)}:
+            return str(UUID(digits))
+        case "bytes", str(content):  # Celery uses Base64 only for invalid UTF-8, and an app could not tell which it got
+            return base64.b64encode(content.encode()).decode()
+        case _:
+            return members["__value__"]
 
 
 def _split_json_items(text: str) -> list[str]:

@@ -56,8 +56,30 @@ def test_task_arguments_become_body_and_metadata_become_headers() -> None:
 
 
 @pytest.mark.parametrize(
+    ("marker", "encoded", "plain"),
+    [
+        ("uuid", {"hex": TASK_ID.replace("-", "")}, TASK_ID),
+        ("decimal", "1.10", "1.10"),
+        ("date", "2026-12-24", "2026-12-24"),
+        ("bytes", "tea", "dGVh"),
+        ("base64", "/w==", "/w=="),
+    ],
+)
+def test_encoded_arguments_and_results_arrive_as_strings(marker: str, encoded: Any, plain: str) -> None:
+    envelope = {"__type__": marker, "__value__": encoded}
+    original = {"args": [envelope], "kwargs": {"__type__": [envelope]}}
+
+    task = celery.unwrap_task(make_task([*original.values(), EMBED]))
+    result = celery.decode_task_result(json.dumps({"status": "SUCCESS", "result": envelope}).encode())
+
+    assert json.loads(task.body) == {"args": [plain], "kwargs": {"__type__": [plain]}, "encoded": original}
+    assert json.loads(result.body) == plain
+
+
+@pytest.mark.parametrize(
     ("given", "message"),
     [
+        (make_task(([{"__type__": "uuid", "__value__": {"hex": "x"}}], {}, EMBED)), "__type__ is malformed"),
         (make_task(task=None), "the task header is missing"),
         (make_task(content_type="application/x-python-serialize"), "not plain JSON: the sender needs task_serializer"),
         (make_task(compression="application/x-gzip"), "no task_compression"),
