@@ -45,6 +45,7 @@ async def _describe(mesh: ControlledMesh, service: str, schedule: Schedule) -> d
         "lastRunAt": format_unix_ms(cursor.last_due_ms),
         "lastJob": cursor.last_job_id or None,
         "lastState": None if job is None else job.describe(now_ms)["state"],
+        "lastSkippedAt": format_unix_ms(cursor.last_skipped_ms),
         "nextRunAt": format_unix_ms(next_run_ms),
         "error": error or None,
     }

@@ -2,19 +2,29 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.core.labels import parse_labels, split_labels
 
-MAX_SCHEDULES = 16
-MAX_BODY_BYTES = 2048
-"""Every sidecar that calls a service holds its policy in memory."""
+MAX_TOTAL_BYTES = 64 * 1024
+"""The size of a service's schedules as compact JSON. Every sidecar that calls a service holds its policy in memory."""
 MAX_BODY_DEPTH = 16
 DEFAULT_TIME_ZONE = "UTC"
+CRON_MACROS = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+"""Those of crontab(5), except for `@reboot`."""
 
 NAME_PATTERN = "[a-z0-9][a-z0-9_-]{0,62}"
-CRON_PATTERN = "[0-9A-Za-z*,/#-]{1,200}(?: {1,8}[0-9A-Za-z*,/#-]{1,200}){4}"
+_CRON_FIELDS_PATTERN = "[0-9A-Za-z*,/#-]{1,200}(?: {1,8}[0-9A-Za-z*,/#-]{1,200}){4}"
+CRON_PATTERN = f"(?:{'|'.join(CRON_MACROS)}|{_CRON_FIELDS_PATTERN})"
 TIME_ZONE_PATTERN = "[A-Z][A-Za-z0-9_/+-]{0,63}"
 PATH_PATTERN = '/[!"$-~]{0,199}'  # printable ASCII without the space and `#`
 
@@ -66,18 +76,27 @@ def decode_schedule(value: Mapping[str, Any]) -> Schedule:
     )
 
 
+def check_total_size(schedules: Sequence[Schedule]) -> Sequence[Schedule]:
+    """Return a service's schedules. Raise ValueError if they exceed `MAX_TOTAL_BYTES`."""
+    size = len(_encode_json([schedule_as_json(schedule) for schedule in schedules]))
+    if size > MAX_TOTAL_BYTES:
+        raise ValueError(f"a service's schedules can have at most {MAX_TOTAL_BYTES} bytes as JSON, not {size}")
+    return schedules
+
+
 def encode_body(value: object) -> bytes:
     """Return the `Schedule.body` for a JSON value or None. Raise ValueError if it is invalid or exceeds a limit."""
     if value is None:
         return b""
     _check_limits(value, MAX_BODY_DEPTH)
     try:
-        body = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+        return _encode_json(value)
     except (TypeError, ValueError):
         raise ValueError("a schedule's body must be JSON: put values such as dates in quotes") from None
-    if len(body) > MAX_BODY_BYTES:
-        raise ValueError(f"a schedule's body can have at most {MAX_BODY_BYTES} bytes, not {len(body)}")
-    return body
+
+
+def _encode_json(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
 
 
 def _check_limits(value: object, remaining_levels: int) -> None:

@@ -18,11 +18,13 @@ from meshq.core.delivery.idempotency import DAY_SECONDS
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.delivery.results import PENDING_CALL_TTL_SECONDS, make_job_id
 from meshq.core.errors import Problem, ProblemError
-from meshq.core.names import format_service
+from meshq.core.job_updates import Miss
+from meshq.core.jobs import JobState
+from meshq.core.names import format_service, topic_name
 from meshq.core.protocol.call import Call, JobOptions
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.topology import work_destination
+from meshq.core.protocol.topology import held_queue, work_destination, work_queue
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.schedules import Schedule
@@ -59,14 +61,23 @@ class Cursor(NamedTuple):
     last_due_ms: int = 0
     """The due time of the latest run that the broker has confirmed, or 0."""
     last_job_id: str = ""
+    last_skipped_ms: int = 0
+    """The latest due time that was skipped because the previous run was still queued, or 0."""
+
+    @property
+    def handled_until_ms(self) -> int:
+        return max(self.last_due_ms, self.last_skipped_ms)
 
     def merge(self, other: "Cursor") -> "Cursor":
         later = self if self.last_due_ms >= other.last_due_ms else other
-        return later._replace(started_ms=min(self.started_ms, other.started_ms))
+        return later._replace(
+            started_ms=min(self.started_ms, other.started_ms),
+            last_skipped_ms=max(self.last_skipped_ms, other.last_skipped_ms),
+        )
 
     def get_next_run_ms(self, schedule: Schedule, now_ms: int) -> int:
         """Return the due time of the latest missed run, or else of the next one. Raise like `iter_due_times`."""
-        after_ms = max(self.started_ms, self.last_due_ms, now_ms - MAX_LATENESS_MS)
+        after_ms = max(self.started_ms, self.handled_until_ms, now_ms - MAX_LATENESS_MS)
         due_times = iter_due_times(schedule.cron, schedule.time_zone, after_ms)
         first_ms = next(due_times)
         if first_ms > now_ms:
@@ -166,9 +177,13 @@ class Scheduler:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._tasks.start(self._poll_clock(due_ms), "poll the clock"), timeout)
                 continue
+            if await self._is_handled_by_peer(state, due_ms):
+                continue
+            if await self._is_previous_run_queued(state):
+                _skip(state, due_ms)
+                continue
             try:
-                if not await self._is_sent_by_peer(state, due_ms):
-                    await self._send(state, due_ms)
+                await self._send(state, due_ms)
             except ProblemError as error:
                 detail = error.problem.detail
                 if detail != state.error:
@@ -203,14 +218,36 @@ class Scheduler:
         state.is_new = False
         return True
 
-    async def _is_sent_by_peer(self, state: _ScheduleState, due_ms: int) -> bool:
+    async def _is_handled_by_peer(self, state: _ScheduleState, due_ms: int) -> bool:
         """Give one replica a head start. Copies would not run, but the autoscaler would count them as backlog."""
         name = _get_cursor_name(state.service, state.schedule)
         with suppress(StoreUnavailableError):
             if not await self._store.acquire_lease(name, self._instance, HEAD_START_SECONDS):
                 await asyncio.sleep(HEAD_START_SECONDS)
                 await self._sync_cursor(state)
-        return state.cursor.last_due_ms >= due_ms
+        return state.cursor.handled_until_ms >= due_ms
+
+    async def _is_previous_run_queued(self, state: _ScheduleState) -> bool:
+        """Return whether the previous run is known to be queued for its first attempt.
+
+        Its record is not enough: if Redis has lost the run's outcome, that would stop the schedule permanently.
+        """
+        service = state.service
+        job_id = state.cursor.last_job_id
+        try:
+            record = await self._store.get_job(service, service, job_id) if job_id else None
+            if record is None or record.state != JobState.QUEUED or record.attempt:
+                return False
+            queues = [work_queue(topic_name(service, record.major)), held_queue(service)]
+            if any(stats.ready for stats in await self._broker.stats(queues)):
+                return True
+            if record.misses:
+                return False
+            # A sidecar may hold the message. If so, it resets the miss before the next due time.
+            await self._store.update_jobs(service, service, {job_id: Miss()})
+        except StoreUnavailableError:
+            return False
+        return True
 
     async def _send(self, state: _ScheduleState, due_ms: int) -> None:
         """Send one run, and advance the cursor in memory. Raise `ProblemError` unless the broker has confirmed it."""
@@ -245,6 +282,16 @@ class Scheduler:
     def _derive_signing_key(self, service: str) -> bytes:
         """The service can read this key, so it must be valid for no other."""
         return hash_parts(self._broker.secret, b"schedules", service.encode()).encode()
+
+
+def _skip(state: _ScheduleState, due_ms: int) -> None:
+    state.cursor = state.cursor._replace(last_skipped_ms=due_ms)
+    logger.warning(
+        "skipped a run of schedule %s of %s: the previous run is still queued (job=%s)",
+        state.schedule.name,
+        format_service(state.service),
+        state.cursor.last_job_id,
+    )
 
 
 def _build_call(service: str, schedule: Schedule, due_ms: int) -> Call:

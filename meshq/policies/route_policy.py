@@ -339,9 +339,13 @@ class Schedule(StrictModel):
     name: Annotated[str, matching_pattern(core_schedules.NAME_PATTERN, "a lower-case name such as daily-report")]
     """A name that is unique within the service."""
     cron: Annotated[
-        str, matching_pattern(core_schedules.CRON_PATTERN, "a cron expression with five fields, such as 0 3 * * *")
+        str,
+        matching_pattern(
+            core_schedules.CRON_PATTERN,
+            "a cron expression with five fields, such as 0 3 * * *, or a macro such as @daily",
+        ),
     ]
-    """The minute, hour, day of the month, month and day of the week: `0 3 * * MON-FRI`."""
+    """The minute, hour, day of the month, month and day of the week: `0 3 * * MON-FRI`. Or a macro: `@daily`."""
     time_zone: (
         Annotated[str, matching_pattern(core_schedules.TIME_ZONE_PATTERN, "a time zone such as Europe/Paris")] | None
     ) = None
@@ -349,7 +353,7 @@ class Schedule(StrictModel):
     path: Annotated[str, matching_pattern(core_schedules.PATH_PATTERN, "a path such as /compact")]
     """The job's path, with an optional query."""
     body: Any = None
-    """The job's body, which is sent as JSON of at most 2 KiB. Every service can read it."""
+    """The job's body, which is sent as JSON. Every service can read it."""
     labels: dict[str, str] | None = None
     """The job's labels: `{kind: report}`."""
 
@@ -359,9 +363,8 @@ class Schedule(StrictModel):
         return None if time_zone is None else load_time_zone(time_zone).key
 
     @model_validator(mode="after")
-    def _check_schedule(self) -> Self:
-        schedule = self.to_schedule()
-        next(iter_due_times(schedule.cron, schedule.time_zone, _CRON_CHECK_START_MS))
+    def _check_body_and_labels(self) -> Self:
+        self.to_schedule()
         return self
 
     def to_schedule(self) -> core_schedules.Schedule:
@@ -375,11 +378,15 @@ class Schedule(StrictModel):
         )
 
 
-def _check_schedule_names(schedules: list[Schedule]) -> list[Schedule]:
-    names = [schedule.name for schedule in schedules]
-    for name in names:
-        if names.count(name) > 1:
-            raise ValueError(f"the name {name!r} is listed twice")
+def _check_schedules(schedules: list[Schedule]) -> list[Schedule]:
+    # The size comes first, because it bounds the time that evaluating the cron expressions takes.
+    converted = core_schedules.check_total_size([schedule.to_schedule() for schedule in schedules])
+    names = set()
+    for schedule in converted:
+        next(iter_due_times(schedule.cron, schedule.time_zone, _CRON_CHECK_START_MS))
+        if schedule.name in names:
+            raise ValueError(f"the name {schedule.name!r} is listed twice")
+        names.add(schedule.name)
     return schedules
 
 
@@ -442,11 +449,8 @@ class RoutePolicy(StrictModel):
     """The maximum length of each queue. Further calls are rejected with `overloaded`."""
     limits: Annotated[list[Limit], Field(max_length=MAX_LIMITS)] | None = None
     """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
-    schedules: (
-        Annotated[list[Schedule], Field(max_length=core_schedules.MAX_SCHEDULES), AfterValidator(_check_schedule_names)]
-        | None
-    ) = None
-    """Jobs that are sent to this service periodically: `[{name: compact, cron: "0 3 * * *", path: /compact}]`."""
+    schedules: Annotated[list[Schedule], AfterValidator(_check_schedules)] | None = None
+    """Periodic jobs for this service, up to 64 KiB in total: `[{name: compact, cron: "0 3 * * *", path: /compact}]`."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None
     """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
     peer_to_peer: Annotated[bool, Field(strict=True)] | None = None

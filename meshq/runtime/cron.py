@@ -8,6 +8,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
+from meshq.core.schedules import CRON_MACROS
+
 MAX_YEARS_AHEAD = 50
 
 
@@ -25,6 +27,7 @@ def iter_due_times(cron: str, time_zone: str, after_ms: int) -> Iterator[int]:
     Raises:
         ValueError: The expression is invalid or matches no further date, or the time zone is unknown.
     """
+    cron = CRON_MACROS.get(cron, cron)
     start = datetime.fromtimestamp(after_ms // 1000, load_time_zone(time_zone))
     has_wildcard_time = any(field.startswith("*") for field in cron.split()[:2])
     try:

@@ -129,6 +129,19 @@ def _get_scheduler_time(history: History, at: float) -> float:
     return at + 2 * PROPAGATION_SECONDS
 
 
+def _may_know_of_queued_run(history: History, due_at: int, minutes: int) -> bool:
+    """Return whether the previous run had not started at a due time, and a scheduler could read that from Redis."""
+    runs = [run for run in history.scheduled_runs if history.schedule_edits[run.edit].minutes == minutes]
+    earlier_runs = [run for run in runs if run.due_at < due_at]
+    previous = max(earlier_runs, key=lambda run: run.due_at, default=None)  # of two attempts, this is the first
+    if previous is None or previous.started_at < due_at:
+        return False
+    decided_by = due_at + 2 * PROPAGATION_SECONDS
+    is_redis_down_throughout = history.had({"redis-outage"}, since=decided_by, until=due_at)
+    may_decide_later = history.had({"control-outage", "broker-outage", "broker-alarm"}, due_at, decided_by)
+    return may_decide_later or not is_redis_down_throughout
+
+
 @invariant(1)
 def due_time_runs(history: History) -> Iterator[Finding]:
     run_times = {round(run.due_at) for run in history.scheduled_runs}
@@ -137,6 +150,8 @@ def due_time_runs(history: History) -> Iterator[Finding]:
         interval = 60 * timing.minutes
         for due_at in range(round(_get_scheduler_time(history, timing.at)), round(successor.at)):
             if not interval or (history.unix_start + due_at) % interval or due_at in run_times:
+                continue
+            if _may_know_of_queued_run(history, due_at, timing.minutes):
                 continue
             sent_by = _get_scheduler_time(history, due_at)
             is_superseded = sent_by >= min(due_at + interval, successor.at)
@@ -215,6 +230,18 @@ def due_time_runs_once(history: History) -> Iterator[Finding]:
         has_cause = was_interrupted or history.had(REDIS_LOSS, first.started_at, second.started_at)
         if first.due_at == second.due_at and not has_cause:
             yield Finding(second.started_at, f"the run of {first.due_at:.0f} s started again")
+
+
+@invariant(2)
+def runs_do_not_accumulate(history: History) -> Iterator[Finding]:
+    first_attempts = {run.due_at: run for run in reversed(history.scheduled_runs)}
+    for previous, run in pairwise(sorted(first_attempts.values())):
+        timings = {edit.minutes for edit in history.schedule_edits[previous.edit : run.edit + 1]}
+        sent_by = _get_scheduler_time(history, run.due_at)
+        is_unreadable = history.had({"redis-outage", "broker-outage"}, run.due_at - PROPAGATION_SECONDS, sent_by)
+        is_unknown = is_unreadable or history.had(REDIS_LOSS, previous.due_at, sent_by)
+        if len(timings) == 1 and previous.started_at > sent_by and not is_unknown:
+            yield Finding(run.started_at, f"the run of {run.due_at:.0f} s was sent while its predecessor was queued")
 
 
 @invariant(2)

@@ -42,6 +42,10 @@ async def _skip(*_: object) -> None:
     pass
 
 
+async def _has_previous_run(_: object, state: Any) -> bool:
+    return bool(state.cursor.last_job_id)
+
+
 def _skip_layer(_: object, inner: Serve, message: Message) -> Awaitable[Attempt]:
     return inner(message)
 
@@ -57,6 +61,18 @@ PLANTED_BUGS = {
         invariants.nothing_is_lost,
         Scenario.parse(seed=0, options="jobs,retry"),
         f"{INBOUND}.settlement.Settlement.republish",
+        _skip,
+    ),
+    "finished run counts as queued": PlantedBug(
+        invariants.due_time_runs,
+        Scenario.parse(seed=0, options="schedules,schedule-backlog"),
+        "meshq.messaging.scheduler.Scheduler._is_previous_run_queued",
+        _has_previous_run,
+    ),
+    "schedule ignores its queued run": PlantedBug(
+        invariants.runs_do_not_accumulate,
+        Scenario.parse(seed=0, options="schedules,schedule-backlog"),
+        "meshq.messaging.scheduler.Scheduler._is_previous_run_queued",
         _skip,
     ),
     "job starts without a claim": PlantedBug(

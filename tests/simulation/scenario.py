@@ -46,6 +46,7 @@ FEATURES = {
     "schedules": "`reports` has a schedule, which three control API replicas send",
     "schedule-edits": "the operator changes, removes and restores that schedule",
     "control-restarts": "some or all of those replicas restart",
+    "schedule-backlog": "`reports` has no instance for several due times",
 }
 
 LOAD_SECONDS = 90.0

@@ -26,7 +26,19 @@ async def run_schedule(cluster: Cluster) -> None:
         tasks.create_task(_run_replicas(cluster, scenario.get_random("control replicas")))
         if scenario.has("schedule-edits"):
             tasks.create_task(_edit_schedule(cluster, scenario.get_random("schedule edits")))
+        if scenario.has("schedule-backlog"):
+            tasks.create_task(_stop_temporarily(reports, scenario.get_random("schedule backlog")))
     await _set_schedule(cluster, minutes=0)
+
+
+async def _stop_temporarily(reports: Deployment, rng: Random) -> None:
+    desired = reports.desired
+    await _pause(reports.cluster, rng)
+    reports.scale(desired=0)
+    await asyncio.sleep(rng.uniform(130, 190))
+    reports.scale(desired)
+    await reports.wait_until_available()
+    await asyncio.sleep(70)  # the next due time must run again
 
 
 def _install_app(member: Member) -> None:

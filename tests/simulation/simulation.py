@@ -51,6 +51,7 @@ PROBABILITIES = {
     "schedules": 0.1,
     "schedule-edits": 0.7,
     "control-restarts": 0.7,
+    "schedule-backlog": 0.5,
 }
 """How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
 PREREQUISITES = {
@@ -60,6 +61,7 @@ PREREQUISITES = {
     "preview": "canary",
     "schedule-edits": "schedules",
     "control-restarts": "schedules",
+    "schedule-backlog": "schedules",
 }
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},

@@ -31,6 +31,7 @@ SCENARIOS = [
     choose_scenario(27).without("ingress"),  # a serial app's backlog adds replicas
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),
+    Scenario.parse(seed=25, options="schedules,schedule-backlog"),
 ]
 FAST_SEEDS = (1, 3, 4)
 

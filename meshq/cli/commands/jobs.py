@@ -230,6 +230,7 @@ def _schedules_table(rows: list[dict[str, Any]]) -> Table:
         "LAST RUN": lambda row: format_time_ago(row["lastRunAt"], now),
         "JOB": lambda row: row["lastJob"] and _format_id(row["lastJob"]),
         "STATE": lambda row: row["lastState"] and _state_cell({"state": row["lastState"]}),
+        "SKIPPED": lambda row: format_time_ago(row["lastSkippedAt"], now),
         "NEXT RUN": lambda row: row["nextRunAt"] and _format_next_run(row["nextRunAt"], now),
         "NOTE": lambda row: sanitize_line(row["error"] or ""),
     }

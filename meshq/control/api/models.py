@@ -502,6 +502,8 @@ class ScheduleStatus(_Model):
     """The ID of that run's job."""
     last_state: JobState | None
     """That job's state, while it is in the history."""
+    last_skipped_at: Timestamp | None
+    """The latest due time that was skipped, because the run before it was still queued for its first attempt."""
     next_run_at: Timestamp | None
     """The due time of the next run to send. It is in the past if that run is overdue."""
     error: str | None

@@ -107,6 +107,11 @@ function createScheduleList(render) {
     },
     { name: "State", cell: ({ lastState }) => (lastState ? drawState({ state: lastState }) : notApplicable()) },
     {
+      name: "Last skipped",
+      wideOnly: true,
+      cell: ({ lastSkippedAt }) => (lastSkippedAt ? formatTimestamp(lastSkippedAt) : notApplicable()),
+    },
+    {
       name: "Next run",
       cell: ({ nextRunAt, error }) => [formatTimestamp(nextRunAt), error && h("p.error", null, formatInlineCode(error))],
     },

@@ -43,7 +43,7 @@ from meshq.core.registry.route_policy import (
 )
 from meshq.core.scaling.model import DURATION_FIELDS, MAX_REPLICAS, ScalingPolicies, ScalingPolicy
 from meshq.core.scaling.policy import scaling_as_json
-from meshq.core.schedules import MAX_SCHEDULES, decode_schedule, schedule_as_json
+from meshq.core.schedules import check_total_size, decode_schedule, schedule_as_json
 from meshq.core.units import format_duration_ms, format_timestamp, parse_duration_ms, parse_timestamp
 
 LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
@@ -281,7 +281,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "retry": ("retry", parse_retry_policy),
     "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, minimum=0, maximum=MAX_BACKLOG_LIMIT)),
     "limits": ("limits", lambda value: _decode_list(value, lambda limit: _decode_limit(**limit))),
-    "schedules": ("schedules", lambda value: _decode_list(value, decode_schedule)[:MAX_SCHEDULES]),
+    "schedules": ("schedules", lambda value: check_total_size(_decode_list(value, decode_schedule))),
     "fastPath": ("fast_path", lambda value: value is not False),
     "peerToPeer": ("peer_to_peer", lambda value: value is True),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, parse_service))),

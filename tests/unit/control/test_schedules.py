@@ -10,6 +10,7 @@ from meshq import Context, Service
 from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import work_destination
+from meshq.core.registry.route_policy_codec import decode_policy
 from meshq.interfaces import Publication
 from meshq.settings.control import load_control_settings
 from meshq.testing import TestMesh
@@ -83,7 +84,56 @@ async def test_three_replicas_queue_one_job_for_a_service_without_instances(harn
     await harness.start_control_replica()
     await harness.set_route("orders", whenAbsent="fail", schedules=[MINUTELY])
 
+    due_ms = get_next_minute_ms(harness)
+
+    await asyncio.sleep(120)
+
+    assert (await harness.depth("meshq.orders.v1.work")).ready == 1
+    (row,) = (await harness.control("GET /v1/schedules")).json()
+    assert datetime.fromisoformat(row["lastSkippedAt"]).timestamp() * 1000 == due_ms + MINUTE_MS
+    assert "SKIPPED" in (await harness.cli("jobs", "schedules")).out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("slots", "limits"), [("1", []), ("4", [{"concurrency": 1}])])
+async def test_one_run_waits_behind_a_running_one(harness: Harness, slots: str, limits: list[Any]) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=slots)
+    await harness.set_route("orders", schedules=[MINUTELY], limits=limits)
+    due_ms = get_next_minute_ms(harness)
+    running = await orders.app.next_request()
+
+    await asyncio.sleep(270)
+    orders.app.respond_with(200, b"done")
+    running.respond(200)
     await asyncio.sleep(60)
+
+    assert list_due_times(orders) == [due_ms, due_ms + MINUTE_MS, due_ms + 5 * MINUTE_MS]
+
+
+@pytest.mark.slow
+async def test_run_that_waits_for_a_retry_skips_nothing(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(500, b"failed")
+    await harness.set_route("orders", schedules=[MINUTELY])
+
+    await asyncio.sleep(120)
+
+    assert len(set(list_due_times(orders))) == 2
+
+
+@pytest.mark.slow
+async def test_queued_record_without_a_message_does_not_stop_the_schedule(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    await harness.set_route("orders", schedules=[MINUTELY])
+    await asyncio.sleep(60)
+
+    broker = harness.connect_broker("meshq-control")
+    await broker.open()
+    consumer = broker.subscribe("meshq.orders.v1.work", prefetch=1, on_delivery=lambda delivery: delivery.ack())
+    await asyncio.sleep(1)
+    consumer.cancel()
+    assert (await harness.depth("meshq.orders.v1.work")).ready == 0
+    await asyncio.sleep(120)
 
     assert (await harness.depth("meshq.orders.v1.work")).ready == 1
 
@@ -197,7 +247,8 @@ async def test_schedules_need_an_opt_in_with_a_shared_redis_login(
         ({"cron": "0 0 */31 2 MON#2"}, "matches no date"),
         ({"cron": "*/30 2 * 3 0L", "timeZone": "Europe/Paris"}, "matches no date"),  # only the skipped hour
         ({"timeZone": "Europe"}, "not a time zone"),
-        ({"body": "x" * 2048}, "at most 2048 bytes"),
+        ({"body": "x" * 65_450}, "at most 65536 bytes"),
+        ({"cron": "@reboot"}, "@daily"),
         ({"body": [2**64]}, "beyond 64 bits"),
         ({"labels": {"a b": "c"}}, "label"),
         ({}, "'compact' is listed twice"),
@@ -206,6 +257,14 @@ async def test_schedules_need_an_opt_in_with_a_shared_redis_login(
 def test_invalid_schedule_is_rejected(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_policy("orders", {"schedules": [MINUTELY, MINUTELY | change]})
+
+
+def test_hundreds_of_schedules_can_be_stored() -> None:
+    schedules = [{"name": f"task-{number}", "cron": "@daily", "path": "/"} for number in range(200)]
+
+    policy, _ = decode_policy("orders", {"schedules": schedules})
+
+    assert policy.schedules == parse_policy("orders", {"schedules": schedules}).schedules
 
 
 async def test_test_mesh_sends_every_run_as_its_clock_advances() -> None:

@@ -34,3 +34,11 @@ def test_evaluation_ends_where_clocks_go_back_within_an_hour() -> None:
     due_times = iter_due_times("50 */3 * * *", "Pacific/Chatham", to_ms("04-04 01:00+13:45"))
 
     assert next(due_times) == to_ms("04-04 03:50+12:45")
+
+
+@pytest.mark.parametrize(
+    ("macro", "expected"),
+    [("@hourly", "01-05 11:00"), ("@daily", "01-06 00:00"), ("@weekly", "01-10 00:00"), ("@monthly", "02-01 00:00")],
+)
+def test_macro_is_due_at_the_start_of_its_local_period(macro: str, expected: str) -> None:
+    assert next(iter_due_times(macro, "Europe/Paris", to_ms("01-05 10:30+01"))) == to_ms(f"{expected}+01")

@@ -292,7 +292,6 @@ spec:
                       tenant, rate: 2/s}]`. Every entry that matches a job applies.'
                   schedules:
                     type: array
-                    maxItems: 16
                     items:
                       type: object
                       required:
@@ -307,7 +306,7 @@ spec:
                         cron:
                           type: string
                           description: 'The minute, hour, day of the month, month
-                            and day of the week: `0 3 * * MON-FRI`.'
+                            and day of the week: `0 3 * * MON-FRI`. Or a macro: `@daily`.'
                         timeZone:
                           type: string
                           nullable: true
@@ -318,8 +317,8 @@ spec:
                           description: The job's path, with an optional query.
                         body:
                           x-kubernetes-preserve-unknown-fields: true
-                          description: The job's body, which is sent as JSON of
-                            at most 2 KiB. Every service can read it.
+                          description: The job's body, which is sent as JSON.
+                            Every service can read it.
                         labels:
                           type: object
                           additionalProperties:
@@ -329,8 +328,8 @@ spec:
                       description: A `POST` job that is sent to the service at
                         each time that matches a cron expression.
                     nullable: true
-                    description: 'Jobs that are sent to this service periodically:
-                      `[{name: compact, cron: "0 3 * * *", path: /compact}]`.'
+                    description: 'Periodic jobs for this service, up to 64 KiB in
+                      total: `[{name: compact, cron: "0 3 * * *", path: /compact}]`.'
                   fastPath:
                     type: boolean
                     nullable: true
