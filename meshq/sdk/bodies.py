@@ -6,6 +6,7 @@ so an app that uses plain dicts never loads it. A typed body is sent only if it 
 
 import json
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -113,6 +114,22 @@ def select_content_type(value: Any, content_type_header: bytes | None) -> str | 
     if content_type_header is None or isinstance(value, bytes | str | None):
         return None
     return MSGPACK_CONTENT_TYPE if is_msgpack(content_type_header.decode("latin-1")) else JSON_CONTENT_TYPE
+
+
+def include_defaults(data: Any) -> Any:
+    """Return an event's data with its models' defaults set, because subscribers have models of their own.
+
+    Raises:
+        TypeError: The data contains itself.
+    """
+    if "pydantic" not in sys.modules:  # then no model exists
+        return data
+    from meshq.sdk.round_trip import mark_fields_to_send
+
+    try:
+        return mark_fields_to_send(data, all_defaults=True)
+    except RecursionError:
+        raise TypeError("the value cannot be encoded: it has a circular reference") from None
 
 
 def check_result(declared_type: Any, result: Any) -> Any:

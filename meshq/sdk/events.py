@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
 from typing import Any, NamedTuple
 
 from meshq.core.http import HttpResponse, get_header
-from meshq.sdk.bodies import JSON_CONTENT_TYPE, encode
+from meshq.sdk.bodies import JSON_CONTENT_TYPE, encode, include_defaults
 from meshq.sdk.errors import MeshError
 
 MAX_BATCH_EVENTS = 500
@@ -85,7 +85,7 @@ async def _iterate(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[
 
 
 def _encode_event(item: Any, get_key: Callable[[Any], str] | None, get_id: Callable[[Any], str] | None) -> bytes:
-    body, content_type = encode(item)
+    body, content_type = encode(include_defaults(item))
     attributes: dict[str, str] = {"specversion": "1.0"}
     if get_id is not None:
         attributes["id"] = get_id(item)

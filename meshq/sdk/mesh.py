@@ -20,7 +20,7 @@ from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.url_rewriting import strip_mount_prefix
-from meshq.sdk.bodies import JSON_CONTENT_TYPE, TypedBody, decode
+from meshq.sdk.bodies import JSON_CONTENT_TYPE, TypedBody, decode, include_defaults
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
 from meshq.sdk.job import Job, JobState, JobStatus, parse_job_status
@@ -655,7 +655,7 @@ class Mesh:
             await mesh.publish("payments.settled@1", settled, key=settled.customer)
             ```
         """
-        headers, body = build_headers_and_body(data, **options)
+        headers, body = build_headers_and_body(include_defaults(data), **options)
         attributes = {"ce-id": id, "ce-type": type, "ce-source": source, "ce-subject": subject}
         option_headers = [
             encode_header(name, percent_encode(value)) for name, value in attributes.items() if value is not None

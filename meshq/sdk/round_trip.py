@@ -32,31 +32,33 @@ class Difference(NamedTuple):
     """The field names, keys and indexes that lead to the part."""
 
 
-def mark_fields_to_send(value: Any) -> Any:
+def mark_fields_to_send(value: Any, *, all_defaults: bool = False) -> Any:
     """Return the value, or a copy in which the unset fields that the receiver cannot restore count as set.
 
     Those are generated defaults such as IDs, defaults that were changed in place, and the tags of unions.
+    `all_defaults` is for a receiver that does not have the model, and so can restore none.
     """
     if type(value) in _SCALAR_TYPES:
         return value
     if isinstance(value, BaseModel):
-        changes = _mark_members(_get_fields(value))
+        changes = _mark_members(_get_fields(value), all_defaults)
         defaults = _get_constant_defaults(type(value))
         for name in defaults.keys() - value.model_fields_set:
             member = vars(value).get(name, _MISSING)
-            if member is not _MISSING and find_difference(member, defaults[name]):
+            is_needed = all_defaults and not value.__pydantic_fields__[name].exclude
+            if member is not _MISSING and (is_needed or find_difference(member, defaults[name])):
                 changes.setdefault(name, member)
         return value.model_copy(update=changes) if changes else value
     if isinstance(value, _SEQUENCE_TYPES + _SET_TYPES):
         if _are_scalars(value):
             return value
-        items = list(map(mark_fields_to_send, value))
+        items = [mark_fields_to_send(item, all_defaults=all_defaults) for item in value]
         build = getattr(value, "_make", type(value))  # a named tuple's constructor takes no iterable
         return value if all(map(is_, items, value)) else build(items)
     if isinstance(value, Mapping):
-        changes = _mark_members(value)
+        changes = _mark_members(value, all_defaults)
         return {**value, **changes} if changes else value
-    if is_dataclass(type(value)) and (changes := _mark_members(_get_fields(value))):
+    if is_dataclass(type(value)) and (changes := _mark_members(_get_fields(value), all_defaults)):
         value = copy(value)
         for name, member in changes.items():
             object.__setattr__(value, name, member)  # the dataclass may be frozen
@@ -67,12 +69,13 @@ def _are_scalars(*collections: Iterable[Any]) -> bool:
     return _SCALAR_TYPES.issuperset(map(type, chain(*collections)))
 
 
-def _mark_members(members: Mapping[Any, Any]) -> dict[Any, Any]:
+def _mark_members(members: Mapping[Any, Any], all_defaults: bool) -> dict[Any, Any]:
     """Return only the members that `mark_fields_to_send` has replaced."""
     return {
         key: marked
         for key, member in members.items()
-        if type(member) not in _SCALAR_TYPES and (marked := mark_fields_to_send(member)) is not member
+        if type(member) not in _SCALAR_TYPES
+        and (marked := mark_fields_to_send(member, all_defaults=all_defaults)) is not member
     }
 
 
@@ -168,6 +171,7 @@ def _compare_instances(sent: Any, received: Any) -> Difference | None:
         return None
     if hasattr(sent, "get_secret_value"):
         return Difference("is a secret, and would arrive as asterisks unless a field_serializer reveals it")
-    if type(sent).__eq__ is object.__eq__ and getattr(sent, "__dict__", None):
+    value_class: Any = type(sent)
+    if value_class.__eq__ is object.__eq__ and getattr(sent, "__dict__", None):
         return _compare_members(vars(sent), vars(received))
     return Difference("would arrive with another value")

@@ -19,7 +19,7 @@ from meshq.core.protocol.topology import dead_letter_queue
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.messaging.dead_letters import decode_delivery, is_obsolete
 from meshq.sdk import context as sdk_context
-from meshq.sdk.bodies import decode, encode
+from meshq.sdk.bodies import decode, encode, include_defaults
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.server import apps_served_by_test_mesh
@@ -531,6 +531,7 @@ class TestMesh:
             AssertionError: The number of matching events is not as expected. The message lists all events with that
                 name.
         """
+        body = include_defaults(body)
         matching_events = [message for message in self.published(event) if _matches(message, body, key)]
         _assert_count(
             len(matching_events),

@@ -167,14 +167,17 @@ async def test_calls_jobs_events_and_results_arrive_equal_or_are_rejected() -> N
         await mesh.serve(pets)
         shop = mesh.client("shop")
         await shop.publish("pets.changed", sent)
+        await mesh.settle()
+        event = received.pop()
+        assert (event, event.item[0].model_fields_set) == (sent, {"name", "note", "tags"})
+        mesh.assert_published("pets.changed", sent)
         job = await shop.send(echo, sent)
         results = [await shop.call(echo, sent), await job.result()]
-        await mesh.settle()
         with pytest.raises(TypeError, match="instead of LargerPatch"):
             await shop.send(log_in, LargerPatch())
         with pytest.raises(AppError, match="handler-failed"):
             await shop.call(log_in, Patch())
 
-    assert [(body, body.item[0].model_fields_set) for body in received + results] == [(sent, {"note"})] * 5
+    assert [(body, body.item[0].model_fields_set) for body in received + results] == [(sent, {"note"})] * 4
     response = pets.openapi()["paths"]["/login"]["post"]["responses"]["200"]
     assert response["content"]["application/json"]["schema"] == {"$ref": "#/components/schemas/Lossy"}
