@@ -340,3 +340,23 @@ async def test_slow_upload_survives_a_lack_of_memory(harness: Harness, monkeypat
         return status_line
 
     assert set(await asyncio.gather(*[upload(number) for number in range(6)])) == {b"HTTP/1.1 200 OK\r\n"}
+
+
+@pytest.mark.parametrize("policy", [{"affinity": "header:user"}, {"fastPath": False}], ids=["overflow", "queue"])
+async def test_no_slot_is_kept_for_calls_that_a_broker_outage_holds_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, policy: dict[str, Any]
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    await harness.set_route("orders.shop", **policy)
+    send(harness)
+    running = await orders.app.next_request()
+    orders.call("orders", headers={"User": "a"})
+    await asyncio.sleep(1)
+
+    with harness.faults.outage("broker"):
+        for _ in range(2):
+            send(harness)
+            await harness.settle()
+            running.respond()
+            await asyncio.sleep(0.05)
+            (running,) = orders.app.in_flight

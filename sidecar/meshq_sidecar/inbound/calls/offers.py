@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import SPARE_PRIORITY
-from meshq.interfaces import Clock
+from meshq.interfaces import BrokerState, Clock
 from meshq.messaging.calls.holder import Holder
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_UNUSED_SECONDS, CallLine, Place
@@ -76,6 +76,11 @@ class RoomOffers:
             self._reservations[reply_to].priority = report.priority
         elif reply_to not in self._active_callers:
             self._activate(reply_to)
+
+    def on_broker_state(self, state: BrokerState) -> None:
+        """Forget the reports in an outage, because an offer that cannot be sent would only keep its slots idle."""
+        if not state.can_publish:
+            self._reports.clear()
 
     def take_place(self, reply_to: str) -> Place | None:
         """Return a place that is being held for this caller."""

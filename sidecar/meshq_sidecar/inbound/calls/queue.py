@@ -111,7 +111,7 @@ class CallQueue:
             self._stop_until_there_is_room()
         elif self._subscription is None:
             self.reconcile()
-        if has_room and has_backlog and self._subscription is not None:
+        if has_room and has_backlog and self._subscription is not None and self._broker.state.can_consume:
             await self._keep_for_next_call(place)
         else:
             place.leave()

@@ -86,6 +86,7 @@ class CallReceiver:
         self._served_by = str(context.identity)
         self.holder = holder
         self._offers = RoomOffers(self._line, holder, context.clock)
+        context.broker.on_state_change(self._offers.on_broker_state)
         self._overload = InboundOverload(context)
         self._run_layers = serve
         self._messages: dict[InboundCall, Message] = {}
