@@ -125,7 +125,9 @@ class LostOutcomeDetector:
                 if target not in may_have_backlog:
                     may_have_backlog[target] = await self._may_have_backlog(*target)
                 is_missing = job.record.created_ms <= cutoff_ms and not may_have_backlog[target]
-                may_have_result = is_missing or job.record.is_stale(now_ms)
+                # A holder that stops before the broker has confirmed the result reports the job as queued again.
+                was_requeued = job.record.state == JobState.QUEUED and job.record.attempt > 0 and not job.record.limit
+                may_have_result = is_missing or was_requeued or job.record.is_stale(now_ms)
                 if may_have_result and await self._try_finish_from_result(job):
                     continue
                 if is_missing:

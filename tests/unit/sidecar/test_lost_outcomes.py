@@ -133,3 +133,16 @@ async def test_result_finishes_the_record_of_a_job_whose_holder_has_died_without
     await asyncio.sleep(10 + 3)  # the lease, and the shortened three minutes of recovery
 
     assert [job["id"] for job in (await harness.control("GET /v1/jobs?state=succeeded")).json()["jobs"]] == [job_id]
+
+
+async def test_job_that_was_requeued_after_sending_its_result_is_listed_as_finished(harness: Harness) -> None:
+    ocr = await harness.start("ocr", MESHQ_DRAIN_TIMEOUT="1s")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("ocr")
+    with harness.faults.hold_confirms(ocr):
+        (await ocr.app.next_request()).respond(200)
+        await ocr.terminate()
+
+    await asyncio.sleep(3)
+
+    assert await list_states(harness) == {job_id: "succeeded"}
