@@ -13,7 +13,8 @@ them, and where they time out. The limit is the larger of two estimates:
 A request can also be slow by itself, as a long poll is. It has not queued if a later request has *overtaken* it, or if
 it has taken far longer than all requests ahead of it together.
 
-Jobs and events can wait, so their parallelism starts low. Calls cannot, so theirs starts at the maximum.
+Jobs and events can wait, so their parallelism starts low. Calls cannot, so theirs starts at the maximum. A serial app
+would serve almost nothing while that falls step by step, so a call's timeout there restarts both estimates from one.
 """
 
 from math import inf
@@ -67,6 +68,10 @@ class AdaptiveConcurrencyLimit:
         """Since when the app has had requests without responding to any."""
         self._last_contended_at = -inf
         self._latest_answered_start = -inf
+        self._has_kept_order = True
+        """Whether no answered request has ever been overtaken."""
+        self._has_one_worker = False
+        """Whether, since the app was last idle, a request has queued for longer than it would have with two workers."""
         self._running: dict[RunningRequest, None] = {}
         self._idle_calls: set[RunningRequest] = set()
         """The running calls that are too old to be queueing. They wait for something else, and so do not count."""
@@ -116,6 +121,7 @@ class AdaptiveConcurrencyLimit:
             self._job_count += 1
         if not self._running:
             self._silent_since = now
+            self._has_one_worker = False
         request = RunningRequest(now, len(self._running) - len(self._idle_calls) + 1, is_call)
         self._running[request] = None
         return request
@@ -154,8 +160,11 @@ class AdaptiveConcurrencyLimit:
         elif is_in_order:  # not even a serial app would need this long for shorter requests
             self._baseline_seconds = max(self._baseline_seconds, seconds_per_request)
 
+        self._has_kept_order &= is_in_order
         if is_in_order and not self._is_uncontended(seconds):
             self._last_contended_at = now
+            work_ahead_seconds = (request.concurrency - 1) * self._baseline_seconds
+            self._has_one_worker |= may_have_queued and seconds - self._baseline_seconds > work_ahead_seconds / 2
             # Nothing has failed, so rule out a slow dependency: the latency must be about that of a serial app.
             is_serial = UNCONTENDED_LATENCY_FACTOR * seconds_per_request >= self._baseline_seconds
             if may_have_queued and is_serial and seconds > timeout:
@@ -192,6 +201,8 @@ class AdaptiveConcurrencyLimit:
         if request.concurrency > 1:
             self._lower_parallelism(request, timeout_fraction)
         self._update_cost(request, timeout_fraction)
+        if request.is_call and request.concurrency > 1 and self._has_one_worker and self._has_kept_order:
+            self._restart_from_one()
         self._update_limits()
 
     def _is_overtaken(self, request: RunningRequest, now: float) -> bool:
@@ -240,6 +251,12 @@ class AdaptiveConcurrencyLimit:
         self._overload_threshold = min(self._overload_threshold, request.concurrency)
         self._job_parallelism = _step_down(self._job_parallelism, minimum)
         self._call_parallelism = _step_down(self._call_parallelism, minimum)
+
+    def _restart_from_one(self) -> None:
+        self._cost = 1.0
+        self._overload_threshold = 2
+        self._job_parallelism = 1.0
+        self._call_parallelism = 1.0
 
     def _update_cost(self, request: RunningRequest, timeout_fraction: float) -> None:
         if not (request.is_call and self._job_count):  # fast calls must not raise the limit for slow jobs

@@ -134,3 +134,13 @@ def test_limit_stays_between_one_and_maximum(
         record(request, seconds, timeout)
         assert 1 <= limiter.job_limit <= limiter.total_limit <= max_concurrency
     assert limiter.has_capacity
+
+
+@pytest.mark.parametrize(("workers", "expected_limit"), [(1, 1), (2, MAX_CONCURRENCY - 1), (4, MAX_CONCURRENCY - 1)])
+def test_first_call_timeout_drops_the_limit_to_one_only_for_a_serial_app(workers: int, expected_limit: int) -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    *answered_calls, late_call = [limiter.start(0, is_call=True) for _ in range(2 * workers + 1)]
+    for index, call in enumerate(answered_calls):
+        limiter.record_response(call, now=4 * (1 + index // workers), timeout=TIMEOUT)
+    limiter.record_timeout(late_call, now=10, timeout=10)
+    assert limiter.total_limit == expected_limit
