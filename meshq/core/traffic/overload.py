@@ -56,6 +56,12 @@ class OverloadDetector:
             self._timeout_seconds = timeout_seconds
             self._overloaded_until = now + timeout_seconds
 
+    def adopt_overload(self, other: "OverloadDetector") -> None:
+        """Take over another line's overload, without prolonging it."""
+        if other._overloaded_until > self._overloaded_until:
+            self._timeout_seconds = other._timeout_seconds
+            self._overloaded_until = other._overloaded_until
+
     def reset(self) -> None:
         self._consecutive_timeouts = 0
         self._overloaded_until = -inf

@@ -10,6 +10,7 @@ Decisions are made per `WaitingLine`, so their cost does not grow with the numbe
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from typing import NamedTuple
 from meshq.core.protocol import frames
 from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.topology import call_queue
+from meshq.core.traffic.overload import OverloadDetector
 from meshq.messaging.calls.balancer import UNRESTRICTED, Balancer, Target
 from meshq.messaging.calls.dispatcher import Dispatcher
 from meshq.messaging.calls.inbox import Inbox
@@ -101,9 +103,11 @@ class Backlog:
         )
 
     def tick(self) -> None:
-        """Repeat the requests for room, and wake the overflow calls that should no longer wait for their instances."""
+        """Repeat the requests for room, and wake the calls that should no longer wait for their instances."""
         self._update()
         for line in self.lines.values():
+            if self._is_snapshot_stale:
+                self._check_for_stopped_version(line)
             if not line.overflow:
                 continue
             newest = line.overflow[-1]
@@ -111,6 +115,18 @@ class Backlog:
             if self._dispatcher.must_leave_line(newest):
                 for call in line.overflow:
                     call.post(Signal.TIMER)
+
+    def _check_for_stopped_version(self, line: WaitingLine) -> None:
+        """If another version could take the line's calls, ping its instances, and wake the calls once all are silent."""
+        unversioned = next((call for call in line.calls if call.app_request.address.selector is None), None)
+        if unversioned is None or not self._dispatcher.list_stale_alternatives(unversioned):
+            return
+        for target in line.targets:
+            if not target.owes_response:
+                self._timers.ping(target)
+        if self._dispatcher.find_other_route(unversioned) is not None:
+            for call in line.calls:
+                call.post(Signal.TIMER)
 
     def _schedule_update(self) -> None:
         """Update once for all the changes of this event loop iteration. Queued calls need nothing."""
@@ -175,6 +191,20 @@ class Backlog:
                     new_line.add(call)
         for line in self.lines.values():
             self._find_targets(line, line.calls[0], now)
+        self._share_overloads(now)
+
+    def _share_overloads(self, now: float) -> None:
+        """Extend each overload to the lines that compete with it. Each would otherwise waste slots to detect it."""
+        overloads = defaultdict[tuple[Target, int], OverloadDetector](OverloadDetector)
+        for line in self.lines.values():
+            if line.is_overloaded(now):
+                for target in line.targets:
+                    overloads[target, line.key.priority].adopt_overload(line.detector)
+        if not overloads:
+            return
+        for line in self.lines.values():
+            for target in line.targets:
+                line.detector.adopt_overload(overloads[target, line.key.priority])
 
     def _find_targets(self, line: WaitingLine, call: PendingCall, now: float) -> None:
         """Update `targets` and `may_queue` from the line's oldest call."""

@@ -16,7 +16,7 @@ from meshq.core.names import get_topic_major
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, fast_path_routing_key
-from meshq.core.registry.current_version import list_stopped_majors
+from meshq.core.registry.current_version import get_default_weights, list_stopped_majors
 from meshq.core.selectors import Address, major_selector
 from meshq.core.traffic.limits import MAX_BATCH_CALLS
 from meshq.core.traffic.routing import Route, check_selector, resolve_route
@@ -184,10 +184,13 @@ class Dispatcher:
         """Find another major version for a call that no instance of its topic may take.
 
         An unversioned call leaves a stopped version. A *captured* call, which was addressed to a Kubernetes Service,
-        can go to any version that the Service selects. Other calls get None.
+        can go to any version that the Service selects. Other calls get None. In a stale snapshot, a version counts as
+        stopped if all its instances are silent.
         """
         restriction = call.restriction
         now = self._clock.monotonic()
+        if (routes := self.list_stale_alternatives(call)) and not self._has_responsive_instance(call, call.route):
+            return next((route for route in routes if self._has_responsive_instance(call, route)), None)
         if self._balancer.list_eligible(call.route.topic, restriction, now):
             return None
         snapshot = self._sender.snapshots.snapshot
@@ -204,6 +207,26 @@ class Dispatcher:
             if not isinstance(route, Problem) and self._balancer.list_eligible(route.topic, restriction, now):
                 return route
         return None
+
+    def list_stale_alternatives(self, call: PendingCall) -> list[Route]:
+        """Return the other default routes of an unversioned call, if the snapshot is stale.
+
+        Such a snapshot cannot show that a version has stopped, so no instance moves the calls out of its queue.
+        """
+        snapshot = self._sender.snapshots.snapshot
+        service = snapshot.services.get(call.service)
+        policy = snapshot.get_policy(call.service)
+        is_unversioned = call.app_request.address.selector is None and call.restriction.port is None
+        if not snapshot.stale or not is_unversioned or policy.weights or service is None or not service.majors:
+            return []
+        majors = get_default_weights(service, policy.current)
+        routes = [resolve_route(Address(call.service, major_selector(major)), snapshot) for major in majors]
+        return [route for route in routes if isinstance(route, Route) and route.topic != call.route.topic]
+
+    def _has_responsive_instance(self, call: PendingCall, route: Route) -> bool:
+        now = self._clock.monotonic()
+        eligible = self._balancer.list_eligible(route.topic, call.restriction, now)
+        return any(not target.is_silent(now) for target in eligible)
 
     # --- appointments -------------------------------------------------------------------------------------------------
 

@@ -127,6 +127,25 @@ async def test_restricted_calls_keep_succeeding_under_overload(harness: Harness,
     assert await overload(harness, lambda: shop.call("orders", headers=next(headers)), factor=2, slots=2) >= MIN_GOODPUT
 
 
+async def test_overload_extends_to_other_calls_that_wait_for_the_same_instance(harness: Harness) -> None:
+    orders = await start_orders(harness, seconds=None)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", affinity="header:user")
+    shop.call("orders")
+    first = await orders.app.next_request()
+    for timeout in ("4s", "5s"):  # these timeouts begin the session's overload
+        shop.call("orders", headers={"User": "a", "Meshq-Timeout": timeout})
+    await asyncio.sleep(3)
+    shop.call("orders", "GET /late")
+    shop.call("orders", headers={"User": "a"})
+    await asyncio.sleep(3)
+    shop.call("orders", "GET /new")
+    await harness.settle()
+    first.respond()
+
+    assert (await orders.app.next_request()).target == "/new"
+
+
 async def test_overload_from_many_callers_with_one_call_each(harness: Harness) -> None:
     await start_orders(harness)
     callers = cycle([await harness.start_client("shop") for _ in range(24)])
