@@ -18,7 +18,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
-from meshq.core.registry.retries import RetryBucket
+from meshq.core.registry.retries import RetryBatch, RetryBucket
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -285,7 +285,7 @@ class Registry(Protocol):
     async def get_overflows(self, callees: Collection[str] | None = None) -> Sequence[Overflow]:
         """Return the current reports of calls that wait for these services or, with None, for any service."""
 
-    async def add_retries(self, service: str, counts: Mapping[RetryBucket, int]) -> None:
+    async def add_retries(self, service: str, batch: RetryBatch) -> None:
         """Add to the numbers of a service's messages that await a retry. Each count expires when it is due."""
 
     async def get_retries(self, services: Collection[str]) -> Mapping[RetryBucket, int]:

@@ -229,7 +229,8 @@ class Sidecar:
         return component
 
     async def _publish_unwritten(self) -> None:
-        await publish_unwritten(self._sender, [*self._sent_jobs.list_unwritten(), *self._receiver.list_unwritten()])
+        writers = (self._sent_jobs, self._receiver, self._retry_reporter)
+        await publish_unwritten(self._sender, [write for writer in writers for write in writer.list_unwritten()])
 
     def _init_dns(self) -> None:
         self._upstream_resolvers = filter_upstream_servers(read_nameservers(), self.settings.dns_port)
@@ -384,10 +385,11 @@ class Sidecar:
             on_connection_refused=app.on_connection_refused,
             on_unversioned_call=self._membership.current_version_writer.on_unversioned_call,
         )
-        retry_reporter = self._close_on_stop(RetryReporter(self._registry, clock, settings.service))
+        self._retry_reporter = self._close_on_stop(RetryReporter(self._registry, clock, settings.service))
         return InboundContext(
             broker=broker,
             publisher=sender.publisher,
+            registry=self._registry,
             store=self._store,
             signing_keys=self.signing_keys,
             clock=clock,
@@ -421,7 +423,7 @@ class Sidecar:
             checkpoints=CheckpointWriter(self._store),
             outages=self._outages,
             settlement=Settlement(sender, name, self._spool_forwarder),
-            telemetry=Telemetry(sender, self._counters, retry_reporter),
+            telemetry=Telemetry(sender, self._counters, self._retry_reporter),
             counters=self._counters,
             journal=sender.journal,
             tracer=sender.tracer,

@@ -1,6 +1,9 @@
 """The counts of messages that await a retry. All services share the delay queues, so the broker cannot attribute them."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
+
+from msgspec import Struct
 
 DUE_TIME_BITS = 6
 """The precision of a due time, relative to its delay. It limits a queue to about 1,000 buckets, whatever the backlog."""
@@ -12,6 +15,15 @@ class RetryBucket(NamedTuple):
     due_ms: int
     topic: str
     queue: str
+
+
+class RetryBatch(Struct, frozen=True, kw_only=True, tag=True):
+    """Retries to add to the counts. A writer may repeat its latest batch, which is then counted only once."""
+
+    writer: str
+    """A random ID, without spaces."""
+    sequence: int
+    counts: Mapping[RetryBucket, int]
 
 
 def round_due_ms(now_ms: int, delay_seconds: int) -> int:

@@ -8,7 +8,7 @@ from meshq.core.diagnostics.journal import Journal
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.registry.instances import ConsumerStatus
-from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
+from meshq.interfaces import Broker, Clock, Delivery, Metrics, Registry, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.signing_keys import SigningKeys
@@ -33,6 +33,7 @@ class InboundContext:
 
     broker: Broker
     publisher: Publisher
+    registry: Registry
     store: Store
     signing_keys: SigningKeys
     clock: Clock

@@ -14,8 +14,16 @@ import msgspec
 from meshq.core.delivery.results import PENDING_CALL_TTL_SECONDS
 from meshq.core.job_updates import Accept
 from meshq.core.protocol import topology
+from meshq.core.registry.retries import RetryBatch
 from meshq.core.traffic.limits import split_into_batches
-from meshq.interfaces import Delivery, Publication, PublishOutcome, Store, StoreFullError, StoreUnavailableError
+from meshq.interfaces import (
+    Delivery,
+    Publication,
+    PublishOutcome,
+    RegistryUnavailableError,
+    StoreFullError,
+    StoreUnavailableError,
+)
 from meshq.messaging.jobs import MAX_UPDATES_PER_WRITE, JobWrite
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.checkpoints import CheckpointWrite
@@ -30,7 +38,7 @@ MESSAGE_ID = "unwritten-records"
 PUBLISH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown. It fits between the default MESHQ_DRAIN_TIMEOUT and a pod's default grace period."""
 
-Write = JobWrite | KeyWrite | CheckpointWrite
+Write = JobWrite | KeyWrite | CheckpointWrite | RetryBatch
 
 
 async def publish_unwritten(sender: Sender, writes: Sequence[Write]) -> None:
@@ -70,7 +78,7 @@ async def store_unwritten(context: InboundContext, delivery: Delivery) -> None:
     """Make a stopped instance's writes, however long Redis is unavailable, and settle their delivery."""
     try:
         writes = msgspec.msgpack.decode(delivery.body, type=list[Write])
-        await asyncio.gather(*[_write_with_retries(context.store, write) for write in writes])
+        await asyncio.gather(*[_write_with_retries(context, write) for write in writes])
     except asyncio.CancelledError:
         delivery.requeue()
         raise
@@ -79,14 +87,18 @@ async def store_unwritten(context: InboundContext, delivery: Delivery) -> None:
     delivery.ack()
 
 
-async def _write_with_retries(store: Store, write: Write) -> None:
+async def _write_with_retries(context: InboundContext, write: Write) -> None:
+    store = context.store
     while True:
         try:
-            await write.apply(store)
+            if isinstance(write, RetryBatch):
+                await context.registry.add_retries(context.identity.service, write)
+            else:
+                await write.apply(store)
             if isinstance(write, JobWrite) and isinstance(write.update, Accept):  # its result URL needs this record
                 await store.record_accepted(write.caller, write.service, [write.job_id], PENDING_CALL_TTL_SECONDS)
             return
         except StoreFullError:  # waiting would block the results, and only they free that space
             return
-        except StoreUnavailableError:
+        except (StoreUnavailableError, RegistryUnavailableError):
             await asyncio.sleep(RETRY_INTERVAL_SECONDS)

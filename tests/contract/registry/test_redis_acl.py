@@ -25,7 +25,7 @@ from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, In
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
-from meshq.core.registry.retries import RetryBucket
+from meshq.core.registry.retries import RetryBatch, RetryBucket
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.parser import parse_short_form
@@ -537,5 +537,6 @@ async def test_service_reads_all_overflows_but_reports_only_its_own(users: Servi
         await evil.put_overflows("evil", "b", [overflow])
         assert await evil.get_overflows() == [overflow]
         own, forged = (RetryBucket(2**42, topic, "queue") for topic in ("evil.v1", "orders.v1"))
-        await evil.add_retries("evil", {own: 1, forged: 1})
+        for _ in range(2):  # a repeated batch counts once
+            await evil.add_retries("evil", RetryBatch(writer="a", sequence=1, counts={own: 1, forged: 1}))
         assert await evil.get_retries(["evil", "orders"]) == {own: 1}

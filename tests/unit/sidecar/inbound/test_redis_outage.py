@@ -276,3 +276,37 @@ async def test_new_jobs_start_although_another_release_has_passed_them_on(harnes
         await asyncio.sleep(10)
 
         assert len(canary.app.requests) == 4
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_retries_from_an_outage_are_counted_afterwards(harness: Harness, is_replaced: bool) -> None:
+    ocr, shop = await start(harness)
+    for _ in range(2):
+        await shop.send("ocr")
+    await harness.settle()
+    with harness.faults.outage("registry"):
+        for request in list(ocr.app.in_flight):
+            request.respond(429, headers={"Retry-After": "60"})
+            await asyncio.sleep(1)
+        if is_replaced:
+            await ocr.terminate()
+    if is_replaced:
+        await harness.start("ocr")
+    await asyncio.sleep(2)
+
+    assert sum((await harness.registry.get_retries(["ocr"])).values()) == 2
+
+
+async def test_unversioned_call_leaves_a_version_that_has_stopped_without_deregistering(harness: Harness) -> None:
+    old = await harness.start("ocr", "1.0.0", MESHQ_WORKLOAD="ocr")
+    new = await harness.start("ocr", "2.0.0", MESHQ_WORKLOAD="ocr")
+    new.app.respond_with()
+    shop = await harness.start_client("shop")
+    await shop.look_up("ocr")
+    async with redis_outage(harness):
+        await old.terminate()
+        calls = [shop.call("ocr", "POST /", headers={"Meshq-Timeout": "5s"}) for _ in range(12)]
+        versioned_call = shop.call("ocr@1", "POST /", headers={"Meshq-Timeout": "5s"})
+
+        assert {response.status for response in await asyncio.gather(*calls)} == {200}
+        assert (await versioned_call).status == 504
