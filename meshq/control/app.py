@@ -155,6 +155,7 @@ class ControlServer:
         overview_interval: Time between updates of the overview, in seconds.
         restart_app: Restarts an app. Only `meshq dev` provides it.
         runs_schedules: Whether to send the jobs of the route policies' schedules.
+        records_history: Whether the dashboard's history begins at startup, instead of at its first request.
         backlog_limit_bytes: The limit for each service's queued jobs, and for its queued events.
     """
 
@@ -168,6 +169,7 @@ class ControlServer:
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
         restart_app: "RestartApp | None" = None,
         runs_schedules: bool = True,
+        records_history: bool = True,
         backlog_limit_bytes: int = DEFAULT_BACKLOG_BYTES,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
@@ -176,6 +178,7 @@ class ControlServer:
 
         self._mesh = mesh
         self._runs_schedules = runs_schedules
+        self._records_history = records_history
         self._backlog_limit_bytes = backlog_limit_bytes
         self._api = ControlApplication(
             mesh=mesh,
@@ -202,6 +205,8 @@ class ControlServer:
         if self._runs_schedules:
             self._mesh.start_scheduler()
         self._mesh.start_sweeping()
+        if self._records_history:
+            self._api.overview.start()
         return port
 
     async def close(self) -> None:

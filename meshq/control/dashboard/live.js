@@ -2,7 +2,7 @@
 import { ApiError, buildHeaders, promptForToken } from "./api.js";
 
 const HISTORY_FIELDS = ["waiting", "inRate", "outRate"];
-const HISTORY_SECONDS = 600;
+const HISTORY_SECONDS = 3600;
 const RECONNECT_DELAY_MS = 2000;
 const IDLE_TIMEOUT_MS = 40000; // the stream is aborted if no data arrives for this long
 
@@ -10,7 +10,6 @@ export const live = {
   at: 0, // the mesh time of the latest update, in Unix milliseconds
   state: null, // {mesh, services, topics, capture, captureStats, calls, events, stats, problems}, each with records by name
   times: [], // the sample times of the history
-  maxSamples: 0,
   history: new Map(), // maps each topic to {waiting, inRate, outRate}, each with one value per sample time
   namespace: "", // the namespace to which `getRecords` is restricted; "" for all
   error: "", // why the stream is disconnected; "" while it is connected
@@ -69,10 +68,9 @@ function handleEvent(event) {
   if (fields.event === "change") appendSample(live.at);
 }
 
-function applyOverview({ at, overview, history, intervalSeconds }) {
+function applyOverview({ at, overview, history }) {
   live.at = at;
   live.state = overview;
-  live.maxSamples = Math.round(HISTORY_SECONDS / intervalSeconds);
   live.times = history.times;
   live.history = new Map(Object.entries(history.topics));
 }
@@ -90,7 +88,7 @@ function applyChanges({ at, changes }) {
 function appendSample(at) {
   const previousSampleCount = live.times.length;
   live.times.push(at);
-  const isFull = live.times.length > live.maxSamples;
+  const isFull = at - live.times[0] > 1000 * HISTORY_SECONDS;
   if (isFull) live.times.shift();
   for (const topic of live.history.keys()) if (!(topic in live.state.topics)) live.history.delete(topic);
   for (const [topic, record] of Object.entries(live.state.topics)) {

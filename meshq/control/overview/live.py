@@ -1,6 +1,6 @@
 """Maintains the overview of a running mesh, which is refreshed every few seconds and shared by all clients.
 
-Refreshing starts with the first request and stops `RETENTION_SECONDS` after the last one.
+Refreshing continues without clients, because each refresh adds a sample to the history.
 
 The `overview` and `change` events contain records by kind and name (see state.py). In a `change` event, null means that
 the record was removed. Between refreshes, only the callers' overflows are read. Their changes are sent as `backlog`
@@ -10,6 +10,7 @@ events, which have the form of a `change` event, but add no sample to the histor
 import asyncio
 import json
 import logging
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -30,11 +31,15 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS
 from meshq.core.registry.views import format_unix_ms
+from meshq.runtime.single_flight import SingleFlight
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
 
 logger = logging.getLogger(__name__)
-RETENTION_SECONDS = 600.0
-"""How long the overview keeps being refreshed after the last request, and how much history it keeps."""
+HISTORY_SECONDS = 3600.0
+"""Covers the time that an alert takes to fire, and an operator to react. dashboard/live.js has the same value."""
+RECENT_HISTORY_SECONDS = 600.0
+"""How long every sample is kept. Of the older ones, one per `OLD_SAMPLE_INTERVAL_SECONDS` remains, to save memory."""
+OLD_SAMPLE_INTERVAL_SECONDS = 60.0
 MAX_VIEWERS = 200
 RESERVED_OPERATOR_VIEWERS = 20
 """How many of the `MAX_VIEWERS` event-stream connections are reserved for clients with the operator token."""
@@ -75,9 +80,9 @@ class LiveOverview:
         self._refresh_interval = refresh_interval
         self._tasks = BackgroundTasks()
         self._is_loop_running = False
-        self._last_request_at = 0.0
-        self._first_refresh_done = asyncio.Event()
+        self._refreshes = SingleFlight(self._refresh, UnavailableError)
         self._viewer_count = 0
+        self._last_request_at = -math.inf
         self._revision = 0
         """Counts the updates, so that a stream can detect whether its client has missed one."""
         self._next_update = asyncio.Event()
@@ -94,7 +99,15 @@ class LiveOverview:
         """Empty before the first refresh, after a failed one and at shutdown. Streams end when it is empty."""
         self._encoded_overview = b""
         """The encoded server-sent `overview` event, which has the whole overview. Empty until a client needs it."""
-        self._history: deque[_HistorySample] = deque(maxlen=round(RETENTION_SECONDS / refresh_interval))
+        self._recent_samples: deque[_HistorySample] = deque(maxlen=round(RECENT_HISTORY_SECONDS / refresh_interval))
+        old_sample_count = round((HISTORY_SECONDS - RECENT_HISTORY_SECONDS) / OLD_SAMPLE_INTERVAL_SECONDS)
+        self._old_samples: deque[_HistorySample] = deque(maxlen=old_sample_count)
+
+    def start(self) -> None:
+        """Start refreshing the overview and recording its history. Otherwise the first request does."""
+        if not self._is_loop_running:
+            self._is_loop_running = True
+            self._tasks.start(self._refresh_loop(), "refresh the overview")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -142,16 +155,17 @@ class LiveOverview:
                     self._encoded_overview = _encode_event("overview", self._build_payload(), RECONNECT_DELAY_MS)
                 yield self._encoded_overview
 
-    def _build_topic_history(self, topic: str) -> dict[str, list[Any]]:
+    def _build_topic_history(self, topic: str, samples: Sequence[_HistorySample]) -> dict[str, list[Any]]:
         """Return the time series of each of `HISTORY_FIELDS`, with None where the topic did not exist."""
         unknown_values = (None,) * len(HISTORY_FIELDS)
-        rows = [sample.values_by_topic.get(topic, unknown_values) for sample in self._history]
+        rows = [sample.values_by_topic.get(topic, unknown_values) for sample in samples]
         return {name: [row[index] for row in rows] for index, name in enumerate(HISTORY_FIELDS)}
 
     def _build_payload(self) -> dict[str, Any]:
+        samples = [*self._old_samples, *self._recent_samples]
         history = {
-            "times": [sample.at_ms for sample in self._history],
-            "topics": {topic: self._build_topic_history(topic) for topic in self._overview["topics"]},
+            "times": [sample.at_ms for sample in samples],
+            "topics": {topic: self._build_topic_history(topic, samples) for topic in self._overview["topics"]},
         }
         return {
             "at": self._updated_at_ms,
@@ -160,39 +174,41 @@ class LiveOverview:
             "history": history,
         }
 
+    @property
+    def _has_clients(self) -> bool:
+        idle_seconds = asyncio.get_running_loop().time() - self._last_request_at
+        return self._viewer_count > 0 or idle_seconds < self._refresh_interval
+
     async def _ensure_available(self) -> None:
-        """Start the refresh loop if it is not running, and wait for its first result."""
+        """Refresh the overview for its first client, so that `meshq check` sees a change that was just made."""
+        if not self._has_clients:
+            revision = self._revision  # a refresh in progress will do, because each is slow during an outage
+            await self._refreshes.run(is_needed=lambda: self._revision == revision)
         self._last_request_at = asyncio.get_running_loop().time()
-        if not self._is_loop_running:
-            self._is_loop_running = True
-            self._first_refresh_done.clear()
-            self._tasks.start(self._refresh_loop(), "refresh the overview")
-        await self._first_refresh_done.wait()
+        self.start()
         if not self._overview:
             raise problem_error(Code.UNAVAILABLE, "failed to build the overview; see the control API's log")
 
     async def _refresh_loop(self) -> None:
-        clock = asyncio.get_running_loop().time
+        while True:
+            await run_with_timeout(self._follow_overflows(), self._refresh_interval)
+            await self._refreshes.run(is_needed=lambda: True)
+
+    async def _refresh(self) -> None:
         try:
-            while self._viewer_count or clock() - self._last_request_at < RETENTION_SECONDS:
-                try:
-                    overview = await self._build_overview()
-                    self._add_history_sample(overview)
-                    self._publish("change", overview)
-                except Exception:
-                    logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
-                    self.end_streams()
-                self._first_refresh_done.set()
-                if self._viewer_count:
-                    self._last_request_at = clock()
-                await run_with_timeout(self._follow_overflows(), self._refresh_interval)
-        finally:
-            self._is_loop_running = False
+            overview = await self._build_overview()
+            self._add_history_sample(overview)
+            self._publish("change", overview)
+        except Exception:
+            logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
+            self.end_streams()
 
     async def _follow_overflows(self) -> None:
         """Combine the current overflows with the last broker statistics, which are expensive to read."""
         while True:
             await asyncio.sleep(OVERFLOW_REPORT_SECONDS)
+            if not self._has_clients:
+                continue
             try:
                 overflows = await self._mesh.registry_cache.get_overflows()
             except UnavailableError:  # the next refresh reports it
@@ -295,7 +311,14 @@ class LiveOverview:
     def _add_history_sample(self, overview: Overview) -> None:
         self._updated_at_ms = self._mesh.clock.mesh_ms()
         values = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
-        self._history.append(_HistorySample(self._updated_at_ms, values))
+        if len(self._recent_samples) == self._recent_samples.maxlen:
+            oldest = self._recent_samples.popleft()
+            if (
+                not self._old_samples
+                or oldest.at_ms - self._old_samples[-1].at_ms >= 1000 * OLD_SAMPLE_INTERVAL_SECONDS
+            ):
+                self._old_samples.append(oldest)
+        self._recent_samples.append(_HistorySample(self._updated_at_ms, values))
 
     def _publish(self, event_name: str, overview: Overview) -> None:
         changes = state.diff_overviews(self._overview, overview)

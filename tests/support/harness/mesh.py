@@ -276,6 +276,7 @@ class Harness:
             store=store,
             list_bindings=self.list_bindings,
         )
+        options.setdefault("records_history", False)  # it would slow down every test that skips much virtual time
         return ControlServer(mesh, dict, **options)
 
     async def control(
