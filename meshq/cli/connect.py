@@ -164,7 +164,7 @@ def open_client(control: str | None) -> Iterator[client.MeshClient]:
         exit_with_error(EXIT_FAILURE, str(error))
 
 
-def build_request(method: str, path: str, body: Any = None, **query: Any) -> HttpRequest:
+def build_request(method: str, path: str, /, body: Any = None, **query: Any) -> HttpRequest:
     """Build a control API request with a JSON body.
 
     Query parameters that are None or False are omitted, and a list repeats its name once per item.

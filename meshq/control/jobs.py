@@ -11,15 +11,30 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
+from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, describe_body, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.results import get_result_blob
 from meshq.core.errors import Code, problem_error
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, Job, JobQuery, JobState, describe_gaps, describe_job
+from meshq.core.http import get_header
+from meshq.core.jobs import (
+    CANCELLED_BY_OPERATOR,
+    UNFINISHED_STATES,
+    Job,
+    JobQuery,
+    JobState,
+    describe_gaps,
+    describe_job,
+    format_cursor_time,
+)
+from meshq.core.protocol.call import as_response
 from meshq.core.protocol.job_ids import is_job_between
+from meshq.core.protocol.message import ErrorReply, Response
+from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock, Store
-from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs, with_stored_result
+from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs, iter_job_pages, with_stored_result
 
 MAX_RESULT_LOOKUPS = 50
 """The number of stale jobs per page whose result is looked up. Each lookup transfers the whole result."""
@@ -45,9 +60,7 @@ class JobAdmin:
         `query.parent` may be an ID prefix, in which case this raises like `find`.
         """
         now_ms = self.clock.mesh_ms()
-        if query.parent:
-            parent = await self.find(query.parent)
-            query = query._replace(parent=parent.id, caller=parent.service)
+        query = await self._resolve_parent(query)
         # Request one extra job, to find out whether there is a next page.
         jobs, notices = await self._list_jobs(query._replace(limit=query.limit + 1), now_ms)
         page = jobs[: query.limit]
@@ -65,6 +78,12 @@ class JobAdmin:
             last_job = page[-1]
             cursor = CHILD_CURSOR_PREFIX + last_job.cursor if last_job.record.parent else last_job.cursor
         return {"jobs": rows, "next": cursor, "incomplete": notices}
+
+    async def _resolve_parent(self, query: JobQuery) -> JobQuery:
+        if not query.parent:
+            return query
+        parent = await self.find(query.parent)
+        return query._replace(parent=parent.id, caller=parent.service)
 
     async def _list_jobs(self, query: JobQuery, now_ms: int) -> tuple[list[Job], list[str]]:
         """Return the top-level jobs followed by the children, and the notices about gaps in the history."""
@@ -171,6 +190,71 @@ class JobAdmin:
         if outcome is not CancelOutcome.REQUESTED:
             return None
         return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
+
+    async def cancel_matching(self, query: JobQuery, *, dry_run: bool) -> dict[str, Any]:
+        """Cancel every unfinished job that matches, and return the JSON of their counts. Sidecars cancel the children.
+
+        `query.parent` may be an ID prefix, in which case this raises like `find`.
+        """
+        store = self.get_store()
+        now_ms = self.clock.mesh_ms()
+        query = await self._resolve_parent(query._replace(states=query.states or UNFINISHED_STATES))
+        counts = Counter[JobState]()
+        newest_ms = 0
+        notices: list[str] = []
+        async for page in iter_job_pages(store, query, now_ms):
+            candidates = await self._resolve_stale(page.jobs)
+            jobs = [job for job in candidates if not (job.record.is_finished or job.record.cancelled_by)]
+            if not dry_run:
+                await cancel_jobs(store, jobs, CANCELLED_BY_OPERATOR)
+            counts.update(job.record.get_state(now_ms) for job in jobs)
+            newest_ms = max([newest_ms, *(job.record.created_ms for job in jobs)])
+            notices = describe_gaps(page.gaps)  # the last page has those of the whole history
+        return {
+            "dryRun": dry_run,
+            "jobs": counts.total(),
+            "states": {state.value: counts[state] for state in JobState if counts[state]},
+            "before": format_cursor_time(newest_ms + 1),
+            "incomplete": notices,
+        }
+
+    async def describe_result(self, job: Job) -> dict[str, Any]:
+        """Return the JSON of a job's result. The response headers are left out, because they may hold credentials.
+
+        Raises:
+            NotFoundError: No result is stored for the job's current state. The message gives the reason.
+        """
+        result = await self._read_result(job)
+        response = as_response(result, "GET")
+        content_type = get_header(response.headers, b"content-type")
+        blob = get_result_blob(result)
+        return {
+            "status": response.status,
+            "contentType": content_type.decode("latin-1") if content_type else None,
+            "size": len(response.body) if blob is None else blob.size,
+            **describe_body(response.body, full_body=False, is_truncated=False),
+            "bodyObject": None if blob is None else blob.key,
+        }
+
+    async def _read_result(self, job: Job) -> Response | ErrorReply:
+        state = job.record.get_state(self.clock.mesh_ms())
+        if state not in (JobState.SUCCEEDED, JobState.FAILED):
+            raise NotFoundError(f"the job has no result, because it is {state}")
+        stored = await self.get_store().get_request(job.caller, job.id)
+        if stored is None or stored.callee != job.service:  # any service can write a record with another job's ID
+            raise NotFoundError("no result is stored: it has expired, or the job came from a schedule or `meshq call`")
+        if stored.expired:
+            raise NotFoundError("the result has expired (MESHQ_RESULT_TTL)")
+        if stored.status is not None:
+            raise NotFoundError("the result was too large to store, or exceeded its caller's quota")
+        try:
+            result = next(iter(decode(stored.result)), None) if stored.result else None
+        except DecodeError as error:
+            raise NotFoundError(f"the stored result cannot be decoded: {error}") from error
+        # After a replay has succeeded, the earlier failure remains until the caller has received the new result.
+        if not isinstance(result, Response | ErrorReply) or bool(result.failure_reason) != (state is JobState.FAILED):
+            raise NotFoundError("the job's caller has not received the result yet")
+        return result
 
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()

@@ -11,11 +11,18 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from meshq.cli.client import ApiError, MeshClient
+from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
-from meshq.cli.options import AllNamespacesOption, NamespaceOption, since_option
+from meshq.cli.options import (
+    AllNamespacesOption,
+    NamespaceOption,
+    reject_ineffective_options,
+    require_terminal,
+    since_option,
+)
 from meshq.cli.output import (
     ControlOption,
+    DryRunOption,
     FormatOption,
     OutputFormat,
     fit_text,
@@ -34,14 +41,18 @@ from meshq.cli.tables import (
     format_service_field,
     format_time_ago,
     sanitize_line,
+    sanitize_text,
 )
 from meshq.cli.targets import Target, describe_unregistered, parse_target, resolve_target, select_target
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobState
 from meshq.core.labels import parse_label_filter
 from meshq.core.names import format_topic
+from meshq.core.units import pluralize
 
 _STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
 
+CANCELLATION_TIMEOUT_SECONDS = 180.0
+"""The time allowed for a cancellation by filter, which may update the whole job history, as a purge does."""
 MAX_INDENTED_DEPTH = 8
 """Deeper descendants of a job are indented like those at this depth."""
 
@@ -65,27 +76,39 @@ def _validate_labels(labels: list[str] | None) -> list[str] | None:
     return labels
 
 
+def _validate_path(path: str | None) -> str | None:
+    if path is not None and (not path.startswith("/") or "?" in path):
+        raise typer.BadParameter("expected a path without a query, such as /convert")
+    return path
+
+
+StateOption = Annotated[
+    list[JobState] | None,
+    typer.Option("--state", metavar="STATE", help="Only jobs in this state. Can be repeated to match any of several."),
+]
+LabelOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="K=V", help="Only jobs with this label. Can be repeated to require several.", callback=_validate_labels
+    ),
+]
+PathOption = Annotated[
+    str | None,
+    typer.Option("--path", metavar="PATH", help="Only jobs with this path, or one below it.", callback=_validate_path),
+]
+ParentOption = Annotated[str | None, typer.Option(metavar="ID", help="Only the children of this job.")]
+
+
 @app.command("list")
 def list_jobs(
     service: Annotated[
         Target | None,
         typer.Argument(metavar="SERVICE", help="Only jobs sent to this service.", parser=_parse_service),
     ] = None,
-    state: Annotated[
-        list[JobState] | None,
-        typer.Option(
-            "--state", metavar="STATE", help="Only jobs in this state. Can be repeated to match any of several."
-        ),
-    ] = None,
-    label: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="K=V",
-            help="Only jobs with this label. Can be repeated to require several.",
-            callback=_validate_labels,
-        ),
-    ] = None,
-    parent: Annotated[str | None, typer.Option(metavar="ID", help="Only the children of this job.")] = None,
+    state: StateOption = None,
+    label: LabelOption = None,
+    path: PathOption = None,
+    parent: ParentOption = None,
     since: Annotated[str | None, since_option("jobs created")] = None,
     limit: Annotated[int, typer.Option(metavar="N", min=1, help="Maximum number of jobs, newest first.")] = 50,
     output: FormatOption = OutputFormat.TABLE,
@@ -100,7 +123,7 @@ def list_jobs(
     is printed to stderr.
     """
     target = select_target(service, namespace, all_namespaces)
-    filters = {"state": state or None, "label": label or None, "parent": parent, "since": since}
+    filters = {"state": state or None, "label": label or None, "path": path, "parent": parent, "since": since}
     with open_client(control) as client:
         if target is not None and not target.all_namespaces:
             target = resolve_target(client, target, must_exist=False)
@@ -114,7 +137,9 @@ def list_jobs(
     if unknown_service and not output.is_table:
         typer.echo(unknown_service, err=True)
     if listing.has_more:
-        typer.echo("older jobs exist: raise --limit, or filter with SERVICE, --state, --label or --since", err=True)
+        typer.echo(
+            "older jobs exist: raise --limit, or filter with SERVICE, --state, --label, --path or --since", err=True
+        )
     for notice in listing.notices:
         typer.echo(f"meshq: the list is incomplete. {notice}", err=True)
 
@@ -147,35 +172,156 @@ def show(
     namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
-    """Show the state, progress and labels of one job, and the tree of its descendants.
+    """Show one job with its descendants, attempts, dead letter and result.
 
-    For a failed job, it also prints the command that shows the cause.
+    Like every `meshq jobs` command, it needs the operator token if the mesh has one. Bodies are truncated to 64 KiB.
     """
     with open_client(control) as client:
         job = _fetch_job(client, job_id, namespace)
+        job |= _fetch_details(client, job)
     write_summary(job, format_job(job), output)
-    if output.is_table and "descendants" in job:
+    if not output.is_table:
+        return
+    if "descendants" in job:
         typer.echo()
         write_output(job["descendants"], lambda rows: jobs_table(rows, empty_message=""), output)
         hidden_count = sum(job["descendantCounts"].values()) - len(job["descendants"])
         if hidden_count > 0:
             typer.echo(f"and {hidden_count} more: `meshq jobs list --parent ID` lists the children of a job")
+    for heading, text in _format_details(job).items():
+        typer.echo(f"\n{heading}\n{sanitize_text(text)}")
+
+
+def _fetch_details(client: MeshClient, job: dict[str, Any]) -> dict[str, Any]:
+    """Return a job's `trace`, `deadLetters` and `result`. For a part that is missing, `unavailable` has the reason."""
+    job_id = quote_segment(job["id"])
+    requests = {"trace": build_request("GET", f"/v1/trace/{job_id}")}
+    if job["state"] == JobState.FAILED:
+        requests["deadLetters"] = build_request("GET", "/v1/dead", id=job["id"], full=True)
+    if job["state"] in (JobState.SUCCEEDED, JobState.FAILED):
+        requests["result"] = build_request("GET", f"/v1/jobs/{job_id}/result")
+    details: dict[str, Any] = {"unavailable": {}}
+    for name, request in requests.items():
+        try:
+            details[name] = request_json(client, request)
+        except (ApiError, MeshUnreachableError) as error:
+            details["unavailable"][name] = str(error)
+    return details
+
+
+def _format_details(job: dict[str, Any]) -> dict[str, str]:
+    """Return the text of each part from `_fetch_details`, by heading."""
+    texts = dict(job["unavailable"])
+    if "trace" in job:
+        texts["trace"] = "\n".join(map(_format_step, job["trace"]["steps"]))
+    if "deadLetters" in job:
+        dead_letters = "\n".join(map(_format_dead_letter, job["deadLetters"]))
+        texts["deadLetters"] = dead_letters or "not found: it may have been dropped"
+    if "result" in job:
+        texts["result"] = _format_result(job["result"])
+    headings = {"trace": "ATTEMPTS AND TRACE", "deadLetters": "DEAD LETTER", "result": "RESULT"}
+    return {heading: texts[name] for name, heading in headings.items() if name in texts}
+
+
+def _format_step(step: dict[str, Any]) -> str:
+    duration = format_duration(step["seconds"]) if step["seconds"] else ""
+    context = ", ".join(filter(None, (step["by"], duration)))
+    text = f"{step['text']} ({context})" if context else step["text"]
+    return fit_text(sanitize_line(text), f"{step['at']}  ")
+
+
+def _format_dead_letter(dead_letter: dict[str, Any]) -> str:
+    summary = f"{dead_letter['reason']}: {dead_letter['detail']}"
+    return "\n".join(filter(None, (summary, dead_letter["traceback"])))
+
+
+def _format_result(result: dict[str, Any]) -> str:
+    facts = [f"status {result['status']}", result["contentType"], pluralize(result["size"], "byte")]
+    if result["bodyEncoding"] == "base64":
+        facts.append("shown in base64")
+    if result["bodyTruncated"]:
+        facts.append("truncated")
+    if result["bodyObject"]:
+        facts.append(f"stored at {result['bodyObject']} in the object store")
+    return f"{', '.join(filter(None, facts))}\n{result['body']}".rstrip()
 
 
 @app.command()
 def cancel(
-    job_id: JobIdArgument,
+    job_id: Annotated[
+        str | None, typer.Argument(metavar="ID", help="Job ID, or a unique prefix. Omit it to cancel by filter.")
+    ] = None,
+    service: Annotated[
+        Target | None,
+        typer.Option("--service", metavar="SERVICE", help="Only jobs sent to this service.", parser=_parse_service),
+    ] = None,
+    state: StateOption = None,
+    label: LabelOption = None,
+    path: PathOption = None,
+    parent: ParentOption = None,
+    since: Annotated[str | None, since_option("jobs created")] = None,
+    dry_run: DryRunOption = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Cancel by filter without a prompt. Required without a terminal.")
+    ] = False,
     output: FormatOption = OutputFormat.TABLE,
     namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
-    """Cancel a job and its unfinished descendants.
+    """Cancel a job and its descendants, or all matching jobs.
 
     A waiting job never starts. For a running job, the sidecar half-closes the connection to the application. A
     cancelled job is neither retried nor dead-lettered.
 
-    Exits with 1 if the job and all of its descendants have already succeeded or failed.
+    Without an ID, the command counts the unfinished jobs that match, and asks for confirmation. The filters must include
+    --service, --label, --path or --parent.
+
+    With an ID, it exits with 1 if the job and all of its descendants have already succeeded or failed.
     """
+    filters = {"state": state or None, "label": label or None, "path": path, "parent": parent, "since": since}
+    if job_id is not None:
+        options = {f"--{name}": value for name, value in filters.items()}
+        reject_ineffective_options("with an ID", {**options, "--service": service, "--dry-run": dry_run, "--yes": yes})
+        _cancel_one(control, job_id, namespace, output)
+        return
+    if not (service or label or path or parent):
+        raise typer.BadParameter("specify an ID, or filter with --service, --label, --path or --parent")
+    if not (dry_run or yes):
+        require_terminal("the cancellation", "add --yes")
+    with open_client(control) as client:
+        if service is None:
+            filters["namespace"] = namespace
+        else:
+            filters["service"] = resolve_target(client, service.within(namespace)).name
+        result = _cancel_matching(client, filters, dry_run=dry_run, is_confirmed=yes)
+    write_summary(result, _format_cancellation(result), output)
+
+
+def _cancel_matching(client: MeshClient, filters: dict[str, Any], *, dry_run: bool, is_confirmed: bool) -> Any:
+    """Preview, prompt and cancel. --yes (`is_confirmed`) skips to the cancellation, and --dry-run only previews."""
+    path = "/v1/job-cancellation"
+    before = None
+    if dry_run or not is_confirmed:
+        preview = request_json(client, build_request("GET", path, **filters), CANCELLATION_TIMEOUT_SECONDS)
+        if dry_run or not preview["jobs"]:
+            return preview
+        typer.echo(_format_cancellation(preview), err=True)
+        typer.confirm("cancel them?", abort=True, err=True)
+        before = preview["before"]
+    return request_json(client, build_request("POST", path, **filters, before=before), CANCELLATION_TIMEOUT_SECONDS)
+
+
+def _format_cancellation(result: dict[str, Any]) -> str:
+    verb = "would cancel" if result["dryRun"] else "cancelled"
+    counts = ", ".join(f"{count:,} {state}" for state, count in result["states"].items())
+    summary = f"{verb} {pluralize(result['jobs'], 'job')} ({counts}) and any children"
+    lines = [summary if result["jobs"] else "no unfinished jobs match", *result["incomplete"]]
+    if JobState.RUNNING in result["states"]:
+        lines.append("A running job is asked to stop, and may still finish first.")
+    return "\n".join(lines)
+
+
+def _cancel_one(control: str | None, job_id: str, namespace: str | None, output: OutputFormat) -> None:
     path = f"/v1/jobs/{quote_segment(job_id)}"
     with open_client(control) as client:
         if namespace:
@@ -274,7 +420,7 @@ def _state_cell(job: dict[str, Any]) -> Cell:
 
 
 def format_job(job: dict[str, Any]) -> str:
-    """Format one job as text: its properties, and the commands that show more."""
+    """Format one job as text: its properties, and the command that shows a failed request."""
     now = datetime.now(UTC)
     short_id = _format_id(job["id"])
     service = format_service_field(job)
@@ -305,8 +451,7 @@ def format_job(job: dict[str, Any]) -> str:
             ("finished", format_time(job["finishedAt"])),
             ("duration", _format_run_time(job, now)),
             ("due", job.get("nextAt")),
-            ("timeline", f"meshq trace {short_id}"),
-            ("cause", f"meshq dead show {service} {short_id}" if job["state"] == JobState.FAILED else None),
+            ("request", f"meshq dead show {service} {short_id}" if job["state"] == JobState.FAILED else None),
         ]
     )
 

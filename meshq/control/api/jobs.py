@@ -7,6 +7,7 @@ from pydantic import Field
 
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
+from meshq.control.api.instances import NoOptions
 from meshq.control.api.parameters import (
     ID_PATTERN,
     NAMESPACE_PARAM,
@@ -18,9 +19,10 @@ from meshq.control.api.parameters import (
     string_param,
 )
 from meshq.control.api.routers import change_router, error_responses, operator_router
+from meshq.control.errors import ConflictError
 from meshq.control.schedules import describe_schedules
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState, describe_job
+from meshq.core.jobs import MAX_JOBS_PER_PAGE, MAX_PATH_LENGTH, JobQuery, JobState, describe_job
 from meshq.core.labels import LABEL_SCHEMA_PATTERN, parse_label_filter
 from meshq.policies.model import StrictModel
 
@@ -36,17 +38,24 @@ class JobFilters(StrictModel):
     """Only jobs with this label. If the parameter is repeated, a job needs all of the labels."""
     since: SinceParam | None = None
     """Only jobs created since this time."""
+    path: Annotated[str, Field(pattern="^/[^?]*$", max_length=MAX_PATH_LENGTH)] | None = None
+    """Only jobs whose path starts with these segments: `/scan` matches `/scan/7`, but not `/scanner`."""
 
 
-class JobPageFilters(JobFilters):
-    """Filters and paging for listing jobs."""
+class JobSelection(JobFilters):
+    """Filters for listing or cancelling jobs."""
 
     state: list[JobState] = Field(default_factory=list)
     """Only jobs in this state. If the parameter is repeated, any of the states matches."""
     parent: Annotated[str, Field(pattern=f"^{ID_PATTERN}$")] | None = None
     """Only the children of the job with this ID or unique ID prefix."""
     before: Annotated[str, Field(max_length=100)] = ""
-    """The `next` field of the previous page."""
+    """The `next` field of the previous page, or the `before` field of a cancellation's preview."""
+
+
+class JobPageFilters(JobSelection):
+    """Filters and paging for listing jobs."""
+
     limit: Annotated[int, integer_param(1, MAX_JOBS_PER_PAGE)] = 50
     """The page size."""
 
@@ -54,12 +63,7 @@ class JobPageFilters(JobFilters):
 @operator_router.get("/v1/jobs", response_model=models.JobPage, responses=error_responses(404))
 async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> Any:
     """List the jobs in the history: the top-level jobs and then the children, each newest first."""
-    query = _build_query(filters, mesh)
-    return await mesh.job_admin.list_page(
-        query._replace(
-            states=frozenset(filters.state), before=filters.before, limit=filters.limit, parent=filters.parent or ""
-        )
-    )
+    return await mesh.job_admin.list_page(_build_selection(filters, mesh)._replace(limit=filters.limit))
 
 
 @operator_router.get("/v1/job-counts")
@@ -79,13 +83,50 @@ def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:
     with as_problem_error(Code.BAD_REQUEST, "label"):
         labels = parse_label_filter(filters.label)
     since_ms = max(0, parse_since_ms(filters.since, mesh.clock) or 0)
-    return JobQuery(filters.service or "", labels=labels, since_ms=since_ms, namespace=filters.namespace or "")
+    return JobQuery(
+        filters.service or "",
+        labels=labels,
+        since_ms=since_ms,
+        namespace=filters.namespace or "",
+        path=filters.path or "",
+    )
+
+
+def _build_selection(filters: JobSelection, mesh: Mesh) -> JobQuery:
+    query = _build_query(filters, mesh)
+    return query._replace(states=frozenset(filters.state), before=filters.before, parent=filters.parent or "")
+
+
+@operator_router.get("/v1/job-cancellation", response_model=models.JobCancellation, responses=error_responses(404))
+async def preview_job_cancellation(filters: Annotated[JobSelection, Query()], mesh: Mesh) -> Any:
+    """Count the jobs that a cancellation with these filters would affect. This scans the job history."""
+    return await mesh.job_admin.cancel_matching(_build_selection(filters, mesh), dry_run=True)
+
+
+@change_router.post("/v1/job-cancellation", response_model=models.JobCancellation, responses=error_responses(404, 409))
+async def cancel_matching_jobs(
+    filters: Annotated[JobSelection, Query()], mesh: Mesh, _: NoOptions | None = None
+) -> Any:
+    """Cancel all unfinished jobs that match the filters, including running ones, and their children.
+
+    The filters must include `service`, `label`, `path` or `parent`. After an error, it is safe to repeat the request.
+    """
+    query = _build_selection(filters, mesh)
+    if not (query.service or query.labels or query.path_prefix or query.parent):
+        raise ConflictError("this would cancel the jobs of every service: filter by service, label, path or parent")
+    return await mesh.job_admin.cancel_matching(query, dry_run=False)
 
 
 @operator_router.get("/v1/jobs/{job}", response_model=models.JobTree, responses=error_responses(404))
 async def get_job(job: MessageId, mesh: Mesh) -> Any:
     """Return the job with this ID or unique ID prefix, and its descendants."""
     return await mesh.job_admin.describe_tree(await mesh.job_admin.find(job))
+
+
+@operator_router.get("/v1/jobs/{job}/result", response_model=models.JobResult, responses=error_responses(404))
+async def get_job_result(job: MessageId, mesh: Mesh) -> Any:
+    """Return the result of a job that has succeeded or failed, while its caller stores it. A 404 gives the reason."""
+    return await mesh.job_admin.describe_result(await mesh.job_admin.find(job))
 
 
 @change_router.delete(

@@ -487,6 +487,35 @@ class JobPage(_Model):
     """Sentences that explain why jobs may be missing from this page or show a wrong state."""
 
 
+class JobResult(_Model):
+    """The stored outcome of a job: the app's last response, or a mesh error."""
+
+    status: int
+    content_type: str | None
+    size: int
+    """The size of the whole body, in bytes."""
+    body: str
+    """The first 64 KiB of the body."""
+    body_encoding: Literal["text", "base64"]
+    body_truncated: bool
+    body_object: str | None
+    """The key of a body that is in the object store. `body` is then empty."""
+
+
+class JobCancellation(_Model):
+    """The result or the preview of cancelling jobs by filter."""
+
+    dry_run: bool
+    jobs: int
+    """The number of matching jobs. Children that are only cancelled with their parents are not counted."""
+    states: dict[str, int]
+    """The number of these jobs in each state, before the cancellation."""
+    before: str
+    """Send a preview's value with the cancellation, to spare the jobs that were created since."""
+    incomplete: list[str]
+    """Sentences that explain why matching jobs may have been missed."""
+
+
 class ScheduleStatus(_Model):
     """A schedule of a route policy, and its progress."""
 

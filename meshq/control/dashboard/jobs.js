@@ -1,6 +1,6 @@
 // The job history: a list with filters, and the page of one job.
 import { getJson, request } from "./api.js";
-import { REASON_LABELS } from "./dead_letters.js";
+import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import {
@@ -11,8 +11,10 @@ import {
   formatService,
   formatTimestamp,
   notApplicable,
+  pluralize,
 } from "./format.js";
 import { getRecords, live } from "./live.js";
+import { drawBody, drawDeadLetter, drawTrace } from "./message.js";
 import { healthIcon } from "./problems.js";
 import { createTable } from "./table.js";
 
@@ -20,7 +22,8 @@ const PAGE_SIZE = 50;
 const MIN_POLL_INTERVAL_MS = 1000;
 const MAX_POLL_INTERVAL_MS = 20000;
 const POLL_PAUSE_FACTOR = 10; // a request may scan the whole history in Redis, so a slow one is repeated less often
-const FILTER_NAMES = ["service", "state", "since", "label", "parent"];
+const FILTER_NAMES = ["service", "state", "since", "path", "label", "parent"];
+const SCOPE_FILTER_NAMES = ["service", "path", "label", "parent"]; // a cancellation needs one of these
 const PENDING_STATES = ["scheduled", "queued", "running", "retrying", "unknown"];
 const STATES = [...PENDING_STATES, "succeeded", "failed", "cancelled"];
 const PERIODS = { "15m": "Last 15 minutes", "1h": "Last hour", "6h": "Last 6 hours", "24h": "Last 24 hours" };
@@ -132,8 +135,10 @@ export function jobsPage(render) {
   const poller = createPoller(render);
   const countPoller = createPoller(render);
   const getFilters = () => [...query].filter(([name, value]) => FILTER_NAMES.includes(name) && value);
+  let cancelStatus = "";
 
   function setFilter({ name, value }) {
+    cancelStatus = "";
     query.delete("before");
     query.delete(name);
     if (value.trim()) query.set(name, value.trim());
@@ -155,6 +160,21 @@ export function jobsPage(render) {
     );
   }
 
+  const drawInput = (name, label, placeholder) =>
+    h(
+      "p",
+      null,
+      h("label", { for: `filter-${name}` }, label),
+      h("input", {
+        id: `filter-${name}`,
+        name,
+        value: query.get(name),
+        placeholder,
+        autocomplete: "off",
+        spellcheck: "false",
+      }),
+    );
+
   const asOptions = (values) => values.map((value) => [value, value]);
   const drawFilters = () =>
     h(
@@ -167,19 +187,8 @@ export function jobsPage(render) {
       },
       drawSelect("service", "Service", "All services", asOptions(getRecords("services").map(([name]) => name).sort())),
       drawSelect("since", "Created", "At any time", Object.entries(PERIODS)),
-      h(
-        "p",
-        null,
-        h("label", { for: "filter-label" }, "Labels"),
-        h("input", {
-          id: "filter-label",
-          name: "label",
-          value: query.get("label"),
-          placeholder: "order=7, tenant=acme",
-          autocomplete: "off",
-          spellcheck: "false",
-        }),
-      ),
+      drawInput("path", "Path", "/convert"),
+      drawInput("label", "Labels", "order=7, tenant=acme"),
     );
 
   const drawTable = createJobTable(render, "Jobs");
@@ -212,6 +221,51 @@ export function jobsPage(render) {
       );
     const states = STATES.filter((state) => state !== "unknown" || counts.unknown);
     return h("div.job-counts", { role: "group", "aria-label": "Jobs by state" }, ["", ...states].map(drawCount));
+  }
+
+  // Previews the cancellation, asks for confirmation, and returns a description of the outcome.
+  async function cancelMatching() {
+    const parameters = getParameters();
+    const path = `/v1/job-cancellation?${new URLSearchParams(parameters)}`;
+    const preview = await getJson(path);
+    if (!preview.jobs) return ["No unfinished job matches these filters.", ...preview.incomplete].join(" ");
+    const counts = Object.entries(preview.states).map(([state, count]) => `${formatCount(count)} ${state}`);
+    const paragraphs = [
+      `Filters: ${parameters.map((pair) => pair.join(" ")).join(", ")}.`,
+      "The jobs and their children are neither retried nor dead-lettered. Running handlers are asked to stop.",
+      ...preview.incomplete,
+    ];
+    const formData = await openDialog({
+      title: `Cancel ${pluralize(preview.jobs, "job")}?`,
+      text: `${counts.join(", ")}.`,
+      fields: paragraphs.map((text) => h("p", null, text)),
+      confirmLabel: "Cancel jobs",
+      dismissLabel: "Keep jobs",
+      isDestructive: true,
+    });
+    if (formData === null) return "";
+    const { body } = await request("POST", `${path}&before=${preview.before}`);
+    return `${pluralize(body.jobs, "job")} cancelled.`;
+  }
+
+  function drawCancellation() {
+    const state = query.get("state");
+    const canCancel = SCOPE_FILTER_NAMES.some((name) => query.get(name)) && (!state || PENDING_STATES.includes(state));
+    const onclick = async () => {
+      cancelStatus = await cancelMatching().catch((error) => `The cancellation failed: ${error.message}`);
+      poller.reload();
+    };
+    return h(
+      "div",
+      { id: "job-cancellation" },
+      canCancel &&
+        h(
+          "p.buttons.links",
+          null,
+          h("button", { type: "button", onclick }, "Cancel matching jobs"),
+          h("span", { role: "status" }, cancelStatus),
+        ),
+    );
   }
 
   function buildPath() {
@@ -250,6 +304,7 @@ export function jobsPage(render) {
         ),
         drawFilters(),
         query.get("parent") ? h("div") : drawCounts(),
+        drawCancellation(),
         drawNotices([
           error && ["bad", body ? "This list is out of date" : "Cannot list the jobs", error.message],
           body?.incomplete.length > 0 && ["warning", "This list is incomplete", ...body.incomplete],
@@ -268,10 +323,75 @@ export function jobsPage(render) {
   };
 }
 
+// Returns a function that draws one part of a job's page. A trace queries every sidecar, and a search for a dead letter
+// reads queues, so a part is loaded again only when the job has changed, or on request.
+function createJobSection(render, title, getPath, drawContent) {
+  let loadedVersion = null;
+  let result = {};
+
+  async function load(job, version) {
+    loadedVersion = version;
+    const outcome = await getJson(getPath(encodeURIComponent(job.id))).then(
+      (body) => ({ body }),
+      (error) => ({ error }),
+    );
+    if (version !== loadedVersion) return;
+    result = outcome;
+    render();
+  }
+
+  return (job) => {
+    const version = [job.state, job.attempt, job.finishedAt].join();
+    if (version !== loadedVersion) load(job, version);
+    const { body, error } = result;
+    const retryButton = h("button.link", { type: "button", onclick: () => load(job, version) }, "Try again");
+    return h(
+      "div",
+      { id: `job-${title.toLowerCase().replaceAll(" ", "-")}` },
+      h("h2", null, title),
+      error && h("p.muted", null, "Not available: ", formatInlineCode(error.message), ". ", retryButton),
+      !body && !error && h("p.empty", null, "Loading…"),
+      body && drawContent(body),
+    );
+  };
+}
+
+function drawResult(result) {
+  const facts = [`Status ${result.status}`, result.contentType, pluralize(result.size, "byte")];
+  return [
+    h("p.muted", null, facts.filter(Boolean).join(" · ")),
+    drawBody(result),
+    result.bodyTruncated && h("p.muted", null, "The body is truncated."),
+  ];
+}
+
+const drawAttempts = (trace) => [
+  drawTrace(trace, true),
+  trace.unresponsive.length > 0 &&
+    h("p.muted", null, `Steps may be missing: there was no response from ${trace.unresponsive.join(", ")}.`),
+];
+
 export function jobPage(render, id) {
   const poller = createPoller(render);
   const drawTable = createJobTable(render, "Descendants");
+  const actions = deadLetterActions(render);
+  const removedDeadLetters = new WeakSet();
+  const traceSection = createJobSection(render, "Attempts and trace", (jobId) => `/v1/trace/${jobId}`, drawAttempts);
+  const resultSection = createJobSection(render, "Result", (jobId) => `/v1/jobs/${jobId}/result`, drawResult);
+  const getDeadLetterPath = (jobId) => `/v1/dead?id=${jobId}&full=true`;
+  const deadLetterSection = createJobSection(render, "Dead letter", getDeadLetterPath, drawDeadLetters);
   let cancelError = null;
+
+  async function runAction(action, deadLetter) {
+    if (await actions[action](deadLetter.topic ?? "lost", [deadLetter.id])) removedDeadLetters.add(deadLetter);
+    poller.reload();
+  }
+
+  function drawDeadLetters(deadLetters) {
+    const remaining = deadLetters.filter((deadLetter) => !removedDeadLetters.has(deadLetter));
+    if (!remaining.length) return h("p.muted", null, "None was found. It may have been replayed or dropped.");
+    return remaining.map((deadLetter) => drawDeadLetter(deadLetter, runAction));
+  }
 
   async function cancel(job) {
     const formData = await openDialog({
@@ -293,7 +413,6 @@ export function jobPage(render, id) {
     title: () => "Job",
     draw: () => {
       const { body: job, error } = poller.poll(`/v1/jobs/${encodeURIComponent(id)}`);
-      const messageUrl = `#/message/${encodeURIComponent(job?.id ?? id)}`;
       return [
         h("p.breadcrumb", null, h("a", { href: "#/jobs" }, "Jobs")),
         h("h1", null, job?.path || "Job"),
@@ -308,11 +427,15 @@ export function jobPage(render, id) {
         h(
           "p.buttons.links",
           { id: "job-actions" },
-          h("a", { href: messageUrl }, job?.state === "failed" ? "Dead letter and trace" : "Trace"),
+          !job && error && h("a", { href: `#/message/${encodeURIComponent(id)}` }, "Search the traces and dead letters"),
           PENDING_STATES.some((state) => state === job?.state || job?.descendantCounts?.[state]) &&
             !job.cancelRequested &&
             h("button", { type: "button", onclick: () => cancel(job) }, "Cancel job"),
         ),
+        job && traceSection(job),
+        ["succeeded", "failed"].includes(job?.state) && resultSection(job),
+        job?.state === "failed" && deadLetterSection(job),
+        actions.draw(),
         job?.descendants && drawTree(job, drawTable),
       ];
     },

@@ -26,7 +26,12 @@ export function messagePage(render, id) {
   let trace = null;
   let errorMessage = "";
   let isRemoved = false;
+  let isJob = false;
 
+  getJson(`/v1/jobs/${encodeURIComponent(id)}`)
+    .then(() => (isJob = true))
+    .catch(() => {}) // it is a call or an event
+    .finally(render);
   getJson(`/v1/dead?id=${encodeURIComponent(id)}&full=true`)
     .then((body) => (deadLetters = body))
     .catch((error) => (errorMessage = error.message))
@@ -52,6 +57,7 @@ export function messagePage(render, id) {
       ),
       h("h1", null, deadLetters?.length ? formatTitle(deadLetters[0]) : "Message"),
       h("p.id", null, id),
+      h("p", null, isJob && h("a", { href: `#/job/${encodeURIComponent(id)}` }, "Show the job and its result")),
       actions.draw(),
       errorMessage && h("p.error", null, errorMessage),
       !deadLetters && !errorMessage && h("p.empty", null, "Searching the dead letters…"),
@@ -62,11 +68,11 @@ export function messagePage(render, id) {
   };
 }
 
-const drawTrace = (trace, isDeadLettered) =>
+export const drawTrace = (trace, omitsSummary) =>
   h(
     "section",
     { "aria-label": "Trace" },
-    !isDeadLettered && h("p", null, formatInlineCode(`${trace.state}: ${trace.summary}`)), // a dead letter is shown below
+    !omitsSummary && h("p", null, formatInlineCode(`${trace.state}: ${trace.summary}`)),
     h(
       "dl",
       null,
@@ -116,7 +122,19 @@ export function indentJson(text) {
   });
 }
 
-function drawDeadLetter(deadLetter, runAction) {
+// Draws the body of a dead letter or of a job's result.
+export function drawBody({ body, bodyEncoding, bodyObject, size }) {
+  if (bodyObject) {
+    return h("p.empty", null, `The body (${size.toLocaleString("en")} bytes) is in the object store: ${bodyObject}`);
+  }
+  if (!body) return h("p.empty", null, "The body is empty.");
+  return [
+    h("pre", { tabindex: "0" }, indentJson(body)),
+    bodyEncoding === "base64" && h("p.muted", null, "The body is binary, so it is shown as Base64."),
+  ];
+}
+
+export function drawDeadLetter(deadLetter, runAction) {
   const details = [
     [
       "Reason",
@@ -151,17 +169,8 @@ function drawDeadLetter(deadLetter, runAction) {
       details.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
     ),
     deadLetter.traceback && [h("h2", null, "Traceback"), drawTraceback(deadLetter.traceback)],
-    h("h2", null, "Body"),
-    deadLetter.body
-      ? h("pre", { tabindex: "0" }, indentJson(deadLetter.body))
-      : h(
-          "p.empty",
-          null,
-          deadLetter.bodyObject
-            ? `The body (${deadLetter.size.toLocaleString("en")} bytes) is in the object store: ${deadLetter.bodyObject}`
-            : "The body is empty.",
-        ),
-    deadLetter.bodyEncoding === "base64" && h("p.muted", null, "The body is binary, so it is shown as Base64."),
+    h("h2", null, "Request body"),
+    drawBody(deadLetter),
     deadLetter.bodyTruncated &&
       h(
         "p.muted",

@@ -164,7 +164,7 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
         "servedBy": format_instance(dead_letter.served_by) or None,
         "sender": format_sender(dead_letter.sender, _get_namespace(dead_letter)) or None,
         **request_fields,
-        **_body_fields(_get_payload(dead_letter), full_body, dead_letter.truncated),
+        **describe_body(_get_payload(dead_letter), full_body, dead_letter.truncated),
         "bodyObject": None if blob is None else blob.key,
     }
 
@@ -209,7 +209,8 @@ def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
     return dead_letter.body
 
 
-def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[str, Any]:
+def describe_body(content: bytes, full_body: bool, is_truncated: bool) -> dict[str, Any]:
+    """Return the JSON fields of a body, of which `content` is only the beginning if `is_truncated` is set."""
     preview = content if full_body else content[:MAX_BODY_PREVIEW_BYTES]
     is_truncated = is_truncated or len(preview) < len(content)
     text = _decode_if_text(preview, is_truncated)

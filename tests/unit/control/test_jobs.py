@@ -1,10 +1,12 @@
 """The job endpoints of the control API, and `meshq jobs`."""
 
+import asyncio
 import logging
 from typing import Any
 
 import pytest
 
+from meshq.control.authorization import ApiAccessRules
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
@@ -33,9 +35,9 @@ async def list_names(harness: Harness, query: str) -> str:
     return "".join(job["id"][0] for job in (await harness.control(f"GET /v1/jobs?{query}")).json()["jobs"])
 
 
-async def test_listing_filters_by_service_state_label_and_time(harness: Harness) -> None:
+async def test_listing_filters_by_service_state_label_path_and_time(harness: Harness) -> None:
     await add_job(harness, "a", age_ms=7_200_000, labels=",order=7,tenant=acme,", **SUCCEEDED)
-    await add_job(harness, "b", age_ms=2000, labels=",tenant=acme,")
+    await add_job(harness, "b", age_ms=2000, path="/print/7", labels=",tenant=acme,")
     await add_job(harness, "c", "mail", due_ms=harness.now_ms + 60_000)
 
     for query, names in {
@@ -44,6 +46,7 @@ async def test_listing_filters_by_service_state_label_and_time(harness: Harness)
         "state=scheduled&state=succeeded": "ca",
         "label=tenant=acme": "ba",
         "label=tenant=acme&label=order=7": "a",
+        "path=/print": "b",
         "since=1h": "cb",
         "since=1900-01-01": "cba",
     }.items():
@@ -178,3 +181,68 @@ async def test_operator_finds_and_cancels_a_call_that_it_sent_and_that_no_instan
 
     assert (job["id"], job["state"], job["caller"]) == (receipt["id"], "queued", "meshq-control")
     assert cancellation.out == f"job {job['id'][:12]} is cancelled\n"
+
+
+async def test_cancellation_by_filter_covers_all_pages_but_no_job_created_after_its_preview(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.messaging.jobs.MAX_JOBS_PER_PAGE", 1)
+    await add_job(harness, "a", age_ms=9)
+    await add_job(harness, "bbbb", age_ms=5, lease_until_ms=harness.now_ms + 60_000, **RUNNING)
+    await add_job(harness, "c", age_ms=9, **SUCCEEDED)
+    await add_job(harness, "d", age_ms=9, path="/print")
+    await add_job(harness, "e", "mail", age_ms=9)
+    target = "/v1/job-cancellation?service=ocr&path=/scan"
+
+    preview = (await harness.control(f"GET {target}")).json()
+    await add_job(harness, "f")
+    result = (await harness.control(f"POST {target}&before={preview['before']}")).json()
+
+    assert preview["states"] == result["states"] == {"queued": 1, "running": 1}
+    assert await list_names(harness, "state=cancelled") == "a"
+    assert (await harness.control("GET /v1/jobs/bbbb")).json()["cancelRequested"]
+
+
+async def test_cancellation_by_filter_needs_a_scope_and_consent(harness: Harness) -> None:
+    await add_job(harness, "aaaa")
+
+    for query, status in {"": 409, "path=/&state=queued": 409, "service=ocr&labels=a=b": 400}.items():
+        assert (await harness.control(f"POST /v1/job-cancellation?{query}")).status == status
+    assert (await harness.control("POST /v1/job-cancellation?service=ocr", json={"dryRun": True})).status == 400
+    for arguments in ("--yes", "--path=/scan", "aaaa --dry-run"):
+        assert (await harness.cli("jobs", "cancel", *arguments.split())).code == 2
+    assert "no unfinished" in (await harness.cli("jobs", "cancel", "--path=/scan", "-n", "other", "--yes")).out
+    assert "would cancel 1 job" in (await harness.cli("jobs", "cancel", "--path=/scan", "--dry-run", "--yes")).out
+
+    assert "cancelled 1 job (1 queued)" in (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).out
+
+
+async def test_show_prints_attempts_dead_letter_and_result_only_for_an_operator(harness: Harness) -> None:
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
+    ocr, shop = await harness.start("ocr"), await harness.start("shop")
+    ocr.app.respond_with(422, body=b"no text", headers={"Set-Cookie": "session=secret"})
+    await shop.send("ocr")
+    await asyncio.sleep(1)
+    (job,) = (await harness.control("GET /v1/jobs", headers={"Meshq-Token": "operators"})).json()["jobs"]
+
+    output = (await harness.cli("jobs", "show", job["id"], MESHQ_API_TOKEN="operators")).out
+
+    for text in ("attempt 1: the app returned 422", "DEAD LETTER\nrejected", "RESULT\nstatus 422", "\nno text\n"):
+        assert text in output
+    for token, status in {"readers": 403, "operators": 200}.items():
+        response = await harness.control(f"GET /v1/jobs/{job['id']}/result", headers={"Meshq-Token": token})
+        assert (response.status, b"secret" in response.body) == (status, False)
+
+
+@pytest.mark.parametrize(
+    ("callee", "reason", "status"),
+    [("ocr", "", 200), ("mail", "", 404), ("ocr", "rejected", 404)],
+    ids=["own", "another service's", "from before a replay"],
+)
+async def test_result_must_belong_to_the_job(harness: Harness, callee: str, reason: str, status: int) -> None:
+    job_id = await add_job(harness, "aaaa", **SUCCEEDED)
+    result = Response(id=job_id, status=200, headers=[], body=b"text", failure_reason=reason)
+    await harness.store.put_result("shop", job_id, callee, encode(result), 200)
+
+    assert (await harness.control("GET /v1/jobs/aaaa/result")).status == status
+    assert (await harness.cli("jobs", "show", "aaaa")).code == 0
