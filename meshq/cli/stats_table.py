@@ -1,4 +1,4 @@
-"""Success rate, request rate and latency percentiles as table columns, for `meshq stat` and `meshq top`.
+"""Success rate, request rate, status classes and latency as table columns, for `meshq stat` and `meshq top`.
 
 The rows come from `GET /v1/stats`. WAIT is the time in the queue, and PROC is the app's processing time. A heading that
 starts with `>` is right-aligned.
@@ -53,20 +53,37 @@ def _percentile_metric(field: str, percentile: str) -> Metric:
     return Metric(get_value, _format_percentile)
 
 
+def _status_metric(status_class: str, style: str = "") -> Metric:
+    def get_value(row: Row) -> Any:
+        shares = row.get("statusShares") or {}
+        return shares.get(status_class)
+
+    return Metric(get_value, lambda share: Cell(_format_status_share(share), style if share else ""))
+
+
+def _format_status_share(share: float | None) -> str:
+    """Format a whole percentage, in which 0% means no request and 100% every request."""
+    if share is None:
+        return tables.UNKNOWN_PLACEHOLDER
+    if 0 < share < 0.01:
+        return "<1%"
+    return ">99%" if 0.99 < share < 1 else f"{share:.0%}"
+
+
 METRIC_COLUMNS = {
     "SUCCESS": Metric(lambda row: row.get("successRate"), _success_cell),
     "RPS": Metric(lambda row: row.get("requestsPerSecond"), _format_rate),
+    "2XX": _status_metric("2xx"),
+    "3XX": _status_metric("3xx"),
+    "4XX": _status_metric("4xx", style="yellow"),
+    "5XX": _status_metric("5xx", style="red"),
     "P50": _percentile_metric("latencySeconds", "p50"),
     "P95": _percentile_metric("latencySeconds", "p95"),
     "P99": _percentile_metric("latencySeconds", "p99"),
-    "WAIT P50": _percentile_metric("queueWaitSeconds", "p50"),
     "WAIT P95": _percentile_metric("queueWaitSeconds", "p95"),
-    "WAIT P99": _percentile_metric("queueWaitSeconds", "p99"),
-    "PROC P50": _percentile_metric("processingSeconds", "p50"),
     "PROC P95": _percentile_metric("processingSeconds", "p95"),
-    "PROC P99": _percentile_metric("processingSeconds", "p99"),
 }
-DROP_ORDER = ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "P50", "P99", "WAIT P95", "PROC P95")
+DROP_ORDER = ("3XX", "P50", "P99", "2XX", "WAIT P95", "PROC P95", "5XX")
 """The columns that a narrow terminal may omit, least important first."""
 
 
@@ -78,6 +95,7 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
         ">READY": lambda row: tables.ready_cell(row.get("ready"), row.get("instances"), is_scaled_to_zero=False),
         ">WEIGHT": lambda row: tables.format_share(row.get("share")),
         **metric_columns,
+        ">OLDEST": lambda row: tables.format_duration(row.get("oldestOpenSeconds")),
         ">PEER": lambda row: tables.format_share(row.get("peerShare")),
         "NOTE": _format_note,
     }

@@ -25,7 +25,7 @@ from meshq.core.names import (
     service_from_fields,
 )
 from meshq.core.registry.route_policy import Subset
-from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
+from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
 
 UNKNOWN_PLACEHOLDER = "-"
@@ -459,7 +459,8 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
         notes.append(f"ejected as an outlier by {pluralize(caller_count, 'caller')}")
     admission = instance.get("admission")
     if admission and instance["state"] == "ready":
-        notes.append(f"limit {admission['limit']}, because {admission['detail']}")
+        prefix = "" if admission["reason"] == AdmissionReason.HUNG else f"limit {admission['limit']}, because "
+        notes.append(prefix + admission["detail"])
     metadata = instance.get("metadata") or {}
     if metadata.get("error"):
         notes.append(metadata["error"])

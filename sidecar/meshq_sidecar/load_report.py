@@ -98,7 +98,10 @@ class LoadReporter:
                 parked_jobs=parked_counts[topic],
             )
             fast_path_rate = self.inbound_counters.measure_fast_path_rate(topic, now)
-            stats_by_topic[topic] = replace(corrected, fast_path_rate=fast_path_rate)
+            oldest_seconds = receiver.admission.open_requests.get_oldest_seconds(topic)
+            stats_by_topic[topic] = replace(
+                corrected, fast_path_rate=fast_path_rate, oldest_open_seconds=oldest_seconds
+            )
         return {topic: stats for topic, stats in stats_by_topic.items() if stats != InboundStats()}
 
     def _has_uncounted_traffic(self) -> bool:

@@ -47,7 +47,7 @@ def stat(
     all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
-    """Show success rate, request rate and latency percentiles.
+    """Show success and request rates, statuses and latency.
 
     The table has one row per service version and covers the last minute. With SERVICE, it also has a row per caller.
     WEIGHT is the release's share in the route policy's `split`. For a service with `peerToPeer`, PEER is the share of
@@ -57,6 +57,9 @@ def stat(
 
     A request-reply call fails if it times out or gets a 5xx status. A job or an event fails once for each
     attempt that is retried or dead-lettered.
+
+    2XX to 5XX are the shares of requests by the status of the app's response. OLDEST is the age of the oldest request
+    that the app has received and not yet responded to.
 
     Captured calls that bypassed the mesh, or failed before entering it, have a row for each destination and reason.
 

@@ -230,6 +230,8 @@ class _GoldenMetrics(_Model):
     """The number of requests in the last minute. Each attempt at a message counts as one request."""
     success_rate: Number | None
     """The fraction of requests that succeeded, from 0 to 1. Null if there were none."""
+    status_shares: dict[str, Number] | None
+    """The fraction of requests with a `2xx`, `3xx`, `4xx` and `5xx` response. The others got no response from the app."""
     requests_per_second: Number | None
     """Null if no instance has reported recently."""
     latency_seconds: Percentiles
@@ -281,6 +283,8 @@ class VersionStats(_GoldenMetrics, _SplitShare):
     ready: int | None = optional_field()
     ejected: int | None = optional_field()
     """The number of instances that at least one caller has ejected as an outlier."""
+    oldest_open_seconds: Number | None = optional_field()
+    """The age of the oldest request that awaited the app's response at the latest report. Absent if there was none."""
     callers: list[CallerStats]
 
 

@@ -36,7 +36,10 @@ export function formatDuration(seconds) {
   return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
-export const formatPercent = (fraction) => `${fraction > 0 && fraction < 0.01 ? "<1" : Math.round(fraction * 100)}%`;
+export function formatPercent(fraction) {
+  if (fraction > 0 && fraction < 0.01) return "<1%";
+  return fraction > 0.99 && fraction < 1 ? ">99%" : `${Math.round(fraction * 100)}%`;
+}
 
 // Rounds down, so that 100% means that no request failed. The small addend cancels floating-point error.
 export const formatSuccessRate = (fraction) => `${(Math.floor(fraction * 1000 + 1e-9) / 10).toFixed(1)}%`;

@@ -13,6 +13,7 @@ import {
   formatCount,
   formatLatency,
   formatOrUnknown,
+  formatPercent,
   formatRate,
   formatReady,
   formatSuccessRate,
@@ -171,9 +172,11 @@ function getCallClass({ rate, successRate, inFlight }) {
   return successRate <= FAILING_SUCCESS_RATE ? "failing" : "";
 }
 
-function formatCallMetrics({ rate, successRate, latencySeconds, inFlight }) {
+function formatCallMetrics({ rate, successRate, statusShares, latencySeconds, inFlight }) {
   if (!rate) return inFlight ? [`${formatCount(inFlight)} in flight`] : [];
   const latency = latencySeconds.p95 === null ? "" : ` · ${formatLatency(latencySeconds.p95)}`;
+  // A 4xx response to a call counts as a success, which would hide that most calls are rejected.
+  if (statusShares?.["4xx"] > 0.5) return [`${formatRate(rate)}/s`, `${formatPercent(statusShares["4xx"])} 4xx`];
   return [`${formatRate(rate)}/s`, `${successRate === 1 ? "100%" : formatSuccessRate(successRate)}${latency}`];
 }
 

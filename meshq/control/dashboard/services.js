@@ -8,7 +8,15 @@ import { jobsUrl } from "./jobs.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
 import { getHealth, getProblems, getVersionHealth, healthIcon, problemList } from "./problems.js";
-import { ALL_METRIC_COLUMNS, METRICS_NOTE, RATE_COLUMNS, getVersionRows, percentileColumns } from "./stats.js";
+import {
+  ALL_METRIC_COLUMNS,
+  METRICS_NOTE,
+  OLDEST_OPEN_COLUMN,
+  RATE_COLUMNS,
+  getVersionRows,
+  percentileColumns,
+  statusColumns,
+} from "./stats.js";
 import { createTable, numericColumn } from "./table.js";
 import {
   formatAge,
@@ -57,6 +65,7 @@ const OUTGOING_COLUMNS = [
   { name: "In flight", ...numericColumn("inFlight", formatCount) },
   { name: "Success", ...numericColumn("successRate", formatSuccessRate) },
   { name: "RPS", ...numericColumn("rate", formatRate) },
+  ...statusColumns("Status"),
   ...percentileColumns("latencySeconds", "Latency"),
 ];
 
@@ -80,7 +89,7 @@ const CAPTURE_STATS_COLUMNS = [
 ];
 
 export function servicesPage(render) {
-  const [p50, p95, p99] = percentileColumns("latencySeconds");
+  const [, p95] = percentileColumns("latencySeconds");
   const drawTable = createTable(
     render,
     "Service versions",
@@ -94,9 +103,9 @@ export function servicesPage(render) {
       { ...TOPIC_COLUMN, wideOnly: true },
       { ...READY_COLUMN, wideOnly: true },
       ...RATE_COLUMNS,
-      { ...p50, wideOnly: true },
+      ...statusColumns().map((column) => ({ ...column, wideOnly: column.name !== "4xx" })),
       p95,
-      { ...p99, wideOnly: true },
+      { ...OLDEST_OPEN_COLUMN, wideOnly: true },
     ],
     "Service",
   );
@@ -111,7 +120,7 @@ export function servicesPage(render) {
       return [
         h("h1", null, "Services"),
         rows.length
-          ? [h("p.subtitle", null, `Success rate, request rate and latency. ${METRICS_NOTE}`), drawTable(rows)]
+          ? [h("p.subtitle", null, `Success rate, request rate, status classes and latency. ${METRICS_NOTE}`), drawTable(rows)]
           : h("p.empty", null, "No service has registered yet."),
         calls.length > 0 && [
           h("h2", null, "Calls outside the mesh"),
@@ -137,6 +146,7 @@ export function servicePage(render, name) {
     { ...VERSION_COLUMN, cell: (row) => [healthIcon(getVersionHealth(row)), VERSION_COLUMN.cell(row)] },
     TOPIC_COLUMN,
     READY_COLUMN,
+    OLDEST_OPEN_COLUMN,
     ...ALL_METRIC_COLUMNS,
   ]);
   const drawCallers = createTable(
@@ -359,8 +369,11 @@ const drawInstanceState = ({ state, pause, error, admission, ejectedBy }) => [
     ),
   error && h("span.muted", null, error.since && ` for ${formatAge(error.since, live.at)}`, `: ${error.reason}`),
   ejectedBy && `, ejected as an outlier by ${pluralize(ejectedBy, "caller")}`,
-  state === "ready" && admission && h("span.muted", null, ` with limit ${admission.limit}, because ${admission.detail}`),
+  state === "ready" && admission && h("span.muted", null, formatAdmission(admission)),
 ];
+
+const formatAdmission = ({ reason, limit, detail }) =>
+  reason === "hung" ? `, but ${detail}` : ` with limit ${limit}, because ${detail}`;
 
 // Resolves to the body of the pause request, or to null if the user cancels.
 async function promptForPauseOptions(name, text) {

@@ -1,5 +1,15 @@
-// The golden metrics: success rate, requests per second and latency percentiles, as in `meshq stat`.
-import { formatLatency, formatOrUnknown, formatRate, formatService, formatSuccessRate } from "./format.js";
+// The golden metrics: success rate, requests per second, status classes and latency percentiles, as in `meshq stat`.
+import { h } from "./dom.js";
+import {
+  formatDuration,
+  formatLatency,
+  formatOrUnknown,
+  formatPercent,
+  formatRate,
+  formatService,
+  formatSuccessRate,
+  notApplicable,
+} from "./format.js";
 import { getRecords } from "./live.js";
 import { numericColumn } from "./table.js";
 
@@ -11,8 +21,8 @@ export const RATE_COLUMNS = [
 ];
 
 // `field` is "latencySeconds", "queueWaitSeconds" or "processingSeconds".
-export const percentileColumns = (field, group) =>
-  ["p50", "p95", "p99"].map((percentile) => ({
+export const percentileColumns = (field, group, percentiles = ["p50", "p95", "p99"]) =>
+  percentiles.map((percentile) => ({
     name: percentile.toUpperCase(),
     group,
     numeric: true,
@@ -20,11 +30,31 @@ export const percentileColumns = (field, group) =>
     cell: (row) => formatOrUnknown(row[field]?.[percentile], formatLatency),
   }));
 
+export const statusColumns = (group) =>
+  ["2xx", "3xx", "4xx", "5xx"].map((name) => ({
+    name,
+    group,
+    numeric: true,
+    sortKey: (row) => row.statusShares?.[name],
+    cell: (row) =>
+      formatOrUnknown(row.statusShares?.[name], (share) =>
+        h("span", { class: share ? `status-${name}` : "muted" }, formatPercent(share)),
+      ),
+  }));
+
+export const OLDEST_OPEN_COLUMN = {
+  name: "Oldest open",
+  numeric: true,
+  sortKey: (row) => row.oldestOpenSeconds,
+  cell: (row) => (row.oldestOpenSeconds ? formatDuration(row.oldestOpenSeconds) : notApplicable()),
+};
+
 export const ALL_METRIC_COLUMNS = [
   ...RATE_COLUMNS,
+  ...statusColumns("Status"),
   ...percentileColumns("latencySeconds", "Latency"),
-  ...percentileColumns("queueWaitSeconds", "Queue wait"),
-  ...percentileColumns("processingSeconds", "Processing time"),
+  ...percentileColumns("queueWaitSeconds", "Queue wait", ["p95"]),
+  ...percentileColumns("processingSeconds", "Processing", ["p95"]),
 ];
 
 // Returns a row for each version of the given service records, with its instance counts and, if known, its metrics.

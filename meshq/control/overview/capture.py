@@ -23,6 +23,7 @@ from meshq.core.registry.capture import (
 )
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.request_stats import CaptureKey
+from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from meshq.core.traffic.capture import describe_destination
 
 Record = dict[str, Any]
@@ -140,6 +141,9 @@ def _describe_state(state: str, reason: str, fail_closed_reason: str) -> Record:
 
 def _build_row(key: CaptureKey, service: str, metrics: CaptureMetrics) -> Record:
     details = PASSTHROUGH_REASONS if key.is_passthrough else FAILURE_REASONS
+    detail = details.get(key.reason, key.reason)
+    if key.reason in ("target-full", "caller-full") and service in metrics.hung_services:
+        detail = describe_reasons([AdmissionReason.HUNG])
     return {
         **names.service_as_fields(service),
         "topic": None,
@@ -147,7 +151,7 @@ def _build_row(key: CaptureKey, service: str, metrics: CaptureMetrics) -> Record
         "destination": key.destination,
         "passthrough": key.is_passthrough,
         "reason": key.reason,
-        "detail": details.get(key.reason, key.reason),
+        "detail": detail,
         **_traffic_as_json(metrics.totals[key]),
         "callers": [
             {"caller": names.format_service(caller), "event": None, **_traffic_as_json(traffic)}
@@ -160,4 +164,5 @@ def _traffic_as_json(traffic: Traffic) -> Record:
     record = traffic.as_json()
     if not traffic.stats.latency:  # relayed connections, whose responses the sidecar does not examine
         record["successRate"] = None
+        record["statusShares"] = None
     return record

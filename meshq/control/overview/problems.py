@@ -17,7 +17,7 @@ from meshq.core.http import FailureKind
 from meshq.core.job_updates import WAITING_WITHOUT_REDIS
 from meshq.core.names import format_service, format_topic, get_namespace, get_topic_service, service_from_fields
 from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
-from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
+from meshq.core.traffic.admission import HUNG_AFTER_SECONDS, ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
 
 CRITICAL = "bad"
@@ -49,6 +49,7 @@ _EFFECTS = {
     "paused": ("unavailable", "not-consuming", "backlog", "timeouts"),
     "unavailable": ("exited", "heartbeats", "failures", "retrying", "timeouts"),
     "not-ready": ("exited",),
+    "hung": ("ejected", "failures", "circuit", "retrying", "not-consuming", "backlog", "slow-calls", "timeouts"),
     "failures": ("circuit", "retrying", "dead", "not-consuming", "backlog", "timeouts"),
     "circuit": ("not-consuming", "backlog"),
     "consumer-timeout": ("not-consuming", "backlog"),
@@ -472,6 +473,22 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
     counts = Counter[str](version.get("admissionReasons", {}))
     subject = f"{_get_service_name(service)}@{version['version']}"
     label = _format_version(service, version)
+    if count := counts[AdmissionReason.HUNG]:
+        yield MeshProblem(
+            name=f"hung:{subject}",
+            severity=WARNING,  # long polls can look the same; timeouts make it critical
+            summary=f"The app appears to be hung on {pluralize(count, 'instance')} of {label}.",
+            detail=_join_sentences(
+                f"It has open requests, but has responded to nothing for at least {HUNG_AFTER_SECONDS:g} s",
+                "Look for a deadlock or a stuck dependency, and restart it",
+            ),
+            remedy=(
+                f"`meshq instances {_get_service_name(service)}` shows the affected instances, and "
+                f"`meshq stat {_get_service_name(service)}` the calls that it is waiting for."
+            ),
+            service=_get_service_name(service),
+            topic=version["topic"],
+        )
     # Without messages, a circuit stays half-open even after the app has recovered.
     half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
     if count := counts[AdmissionReason.CIRCUIT_OPEN] + half_open_count:

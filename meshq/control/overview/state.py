@@ -220,6 +220,7 @@ def _call_record(name: str, snapshot: Snapshot, stats: GoldenMetrics) -> dict[st
         "rate": round_finite(traffic.rate, digits=5),
         "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, digits=5),
         "successRate": traffic.success_rate,
+        "statusShares": traffic.status_shares,
         "latencySeconds": percentiles_as_json(traffic.stats.latency),
         "callSeconds": round_finite(traffic.estimate_call_seconds(), digits=4),
         "timeoutSeconds": None if timeout_ms is None else timeout_ms / 1000,

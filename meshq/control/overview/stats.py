@@ -34,6 +34,7 @@ from meshq.core.registry.views import (
     get_admission_limit,
     versions_as_json,
 )
+from meshq.core.traffic.admission import AdmissionReason
 from meshq.core.units import round_finite
 
 MIN_WINDOW_SECONDS = 1.0
@@ -72,6 +73,14 @@ class Traffic:
             return None
         return (stats.requests - stats.failures) * 10_000 // stats.requests / 10_000
 
+    @property
+    def status_shares(self) -> dict[str, float] | None:
+        """The fraction of requests to which the app responded with each status class; None without requests."""
+        stats = self.stats
+        if not stats.requests:
+            return None
+        return {f"{digit}xx": round(stats.status_classes.get(digit, 0) / stats.requests, 6) for digit in (2, 3, 4, 5)}
+
     def estimate_call_seconds(self) -> float | None:
         """Return a lower bound for the median processing time of the request-reply calls; None without any.
 
@@ -88,6 +97,7 @@ class Traffic:
         return {
             "requests": stats.requests,
             "successRate": self.success_rate,
+            "statusShares": self.status_shares,
             "requestsPerSecond": round_finite(self.rate, digits=2),
             "latencySeconds": percentiles_as_json(stats.latency),
             "queueWaitSeconds": percentiles_as_json(stats.queue_wait),
@@ -115,10 +125,14 @@ class CaptureMetrics:
         self.by_caller: defaultdict[CaptureKey, dict[str, Traffic]] = defaultdict(dict)
         self.problem_by_service: dict[str, str] = {}
         """For each service with a pod that cannot intercept calls, the reason."""
+        self.hung_services: set[str] = set()
+        """The services with a hung app. A caller only sees that their sidecars are full."""
 
-    def add_report(self, caller: str, report: LoadReport) -> None:
+    def add_report(self, service: str, report: LoadReport) -> None:
         if report.capture_problem:
-            self.problem_by_service[caller] = report.capture_problem
+            self.problem_by_service[service] = report.capture_problem
+        if report.admission is not None and report.admission.reason is AdmissionReason.HUNG:
+            self.hung_services.add(service)
 
     def add_window(self, caller: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)
@@ -145,6 +159,8 @@ class VersionHealth:
     """The latest failure of each instance, however long ago."""
     failing_topics: set[str] = field(default_factory=set)
     """The topics for which an instance's most recent attempt failed."""
+    oldest_open_by_topic: dict[str, float] = field(default_factory=dict)
+    """The age of the oldest request that awaits an app's response, in seconds."""
 
     def add_report(self, instance: Instance, report: LoadReport) -> None:
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
@@ -156,6 +172,8 @@ class VersionHealth:
         if admission := get_admission_limit(instance.state, report):
             self.admission_reasons[admission.reason.value] += 1
         for topic, stats in report.inbound_stats.items():
+            if stats.oldest_open_seconds > self.oldest_open_by_topic.get(topic, 0.0):
+                self.oldest_open_by_topic[topic] = stats.oldest_open_seconds
             if stats.last_failure:
                 self.last_failures_by_topic.setdefault(topic, set()).add(stats.last_failure)
                 has_succeeded_since = stats.handled != stats.handled_at_last_failure
@@ -323,6 +341,7 @@ class GoldenMetrics:
     def _build_row(self, key: VersionKey) -> dict[str, Any]:
         service = names.get_topic_service(key.topic)
         namespace = names.get_namespace(key.topic)
+        oldest_open_seconds = self.health[service, key.version].oldest_open_by_topic.get(key.topic)
         callers = [
             {
                 "caller": names.format_sender(caller, namespace) or None,
@@ -337,6 +356,7 @@ class GoldenMetrics:
             "version": key.version or None,
             **self._instance_summaries.get((service, key.version), {}),
             **self._traffic_as_json(service, self._requests_by_version[key]),
+            "oldestOpenSeconds": round_finite(oldest_open_seconds, digits=3),
             "callers": callers,
         }
 

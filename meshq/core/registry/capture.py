@@ -62,7 +62,8 @@ PASSTHROUGH_REASONS = REASONS | {
     "broker": "the broker is unavailable, or blocks publishing",
     "unreachable": "the mesh cannot reach a Ready pod: check that its sidecars can connect to the broker and to Redis",
     "no-ready-pod": "the mesh knows no pod that is Ready and passes its sidecar's probe",
-    "target-full": "a pod has as many open requests as its sidecar holds by default: add pods, or set MESHQ_APP_MAX_OPEN",
+    "target-full": "a pod has as many open requests as its sidecar holds by default: unless `meshq check` reports "
+    "its app as hung, add pods, or set MESHQ_APP_MAX_OPEN",
     "caller-full": "the caller has more unanswered calls than its sidecar can hold: add pods to the caller or the target",
     "other-protocol": "the connection carries TLS, or another protocol that is not HTTP",
     "own-connection": "it is a CONNECT, proxy, upgrade, NTLM or Negotiate request, or is not valid HTTP/1.1",

@@ -61,6 +61,8 @@ class InboundStats(Struct, frozen=True, kw_only=True, array_like=True):
     """The number of calls that await the app's response now, and that the broker does not count as in flight."""
     fast_path_rate: Quantity = 0.0
     """The number of fast-path calls per second since the previous report."""
+    oldest_open_seconds: Quantity = 0.0
+    """The age of the oldest request that awaits the app's response; 0 if there is none."""
 
 
 class OutboundStats(Struct, frozen=True, kw_only=True, array_like=True):

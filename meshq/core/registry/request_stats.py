@@ -110,6 +110,13 @@ class RequestStats(Struct, kw_only=True, array_like=True):
     """The request-reply calls that arrived through the instance's own queue."""
     peer_calls: Count = 0
     """The request-reply calls that arrived on a peer connection."""
+    status_classes: dict[Annotated[int, Meta(ge=2, le=5)], Count] = field(default_factory=dict)
+    """The number of the app's responses by the first digit of their status."""
+
+    def count_status(self, status: int) -> None:
+        """Count a response. 101 (a WebSocket) counts as 2xx, and a status above 599 as 5xx (RFC 9110, section 15)."""
+        status_class = min(max(status // 100, 2), 5)
+        self.status_classes[status_class] = self.status_classes.get(status_class, 0) + 1
 
     @property
     def calls(self) -> int:
@@ -128,6 +135,7 @@ class RequestStats(Struct, kw_only=True, array_like=True):
             (self.latency, other.latency),
             (self.queue_wait, other.queue_wait),
             (self.processing, other.processing),
+            (self.status_classes, other.status_classes),
         ):
             for bucket, count in other_histogram.items():
                 histogram[bucket] = histogram.get(bucket, 0) + count
@@ -196,7 +204,10 @@ def decode_window(packed_window: bytes) -> StatsWindow:
     window = decode_record(packed_window, StatsWindow, max_bytes=_MAX_ENCODED_BYTES)
     series = {}
     for key, stats in islice(window.series.items(), _MAX_DECODED_SERIES):
-        if not stats.timeouts <= stats.failures <= stats.requests:
+        if (
+            not stats.timeouts <= stats.failures <= stats.requests
+            or sum(stats.status_classes.values()) > stats.requests
+        ):
             raise ValueError("a series of the request statistics has inconsistent counts")
         stats.last_failure = stats.last_failure[:_MAX_TEXT_LENGTH]
         series[_truncate_key(key)] = stats

@@ -11,6 +11,9 @@ from msgspec import Struct
 
 from meshq.core.registry.codec import Count
 
+HUNG_AFTER_SECONDS = 30.0
+"""How long an app must be silent to be reported as hung. By default, calls wait equally long for an instance."""
+
 
 class AdmissionReason(StrEnum):
     """The condition that limits how many messages an instance takes."""
@@ -25,6 +28,7 @@ class AdmissionReason(StrEnum):
     OUTLIER = "outlier"
     CONSUMER_TIMEOUT = "consumer-timeout"
     OVERDUE_JOBS = "overdue-jobs"
+    HUNG = "hung"
     MEMORY = "memory"
     APP_CAPACITY = "app-capacity"
     APP_CONNECTIONS = "app-connections"
@@ -91,6 +95,10 @@ _CAUSES_AND_FIXES: dict[str, tuple[str, str]] = {
     AdmissionReason.OVERDUE_JOBS: (
         "jobs or events that have timed out occupy every slot",
         "make their handlers stop when they are cancelled, or raise MESHQ_APP_TIMEOUT",
+    ),
+    AdmissionReason.HUNG: (
+        f"the app appears to be hung, because it has responded to nothing for at least {HUNG_AFTER_SECONDS:g} s",
+        "look for a deadlock or a stuck dependency, and restart it",
     ),
     AdmissionReason.MEMORY: ("the sidecar is at its memory limit", "raise MESHQ_MAX_MEMORY"),
     AdmissionReason.APP_CAPACITY: (

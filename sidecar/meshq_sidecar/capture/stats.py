@@ -46,6 +46,7 @@ class CaptureStats:
         seconds = self._clock.monotonic() - started_at
         stats = self._count_passthrough(endpoint, reason)
         add_sample(stats.latency, seconds)
+        stats.count_status(response.effective_status)
         if response.effective_status >= 500:
             stats.failures += 1
         code = str(response.effective_status)

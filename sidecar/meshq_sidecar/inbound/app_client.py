@@ -89,6 +89,7 @@ class AppClient:
         self._select_client = select_client
         self._clock = clock
         self._slots = admission.slots
+        self._open_requests = admission.open_requests
         self._memory = admission.call_memory.share
         self._admission = admission
         self._app_token = settings.app_token.encode()
@@ -116,8 +117,13 @@ class AppClient:
         done = asyncio.get_running_loop().create_future()
         started_at = self._clock.monotonic()
         lease = message.lease
-        lease.abort = self._send(_AppRequest(message, done, self._admission.get_timeout(message)))
-        outcome = await done
+        app_request = _AppRequest(message, done, self._admission.get_timeout(message))
+        self._open_requests.add(app_request, message.source.topic, is_call=message.call is not None)
+        try:
+            lease.abort = self._send(app_request)
+            outcome = await done
+        finally:
+            self._open_requests.remove(app_request)
         lease.abort = noop
         return Attempt(
             message.request,
@@ -181,6 +187,7 @@ class AppClient:
         seconds = self._admission.consumer_timeouts.get_overdue_seconds(message.source, held_seconds)
         app_request.overdue_seconds = seconds
         self._cancelled_requests[app_request] = message.request.id
+        self._open_requests.abandon(app_request)
         logger.warning(
             "message %s has exceeded its timeout of %g s (MESHQ_APP_TIMEOUT, unless its path or subscription has one); "
             "asking the app to stop, and waiting up to %.0f s until it has",
@@ -194,6 +201,8 @@ class AppClient:
     def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:
         if app_request.message is not None:
             self._cancelled_requests[app_request] = app_request.message.request.id
+            if app_request.message.call is not None:  # a cancelled job may run on until its timeout
+                self._open_requests.abandon(app_request)
             cancel()
 
     def _on_outcome(self, app_request: _AppRequest, outcome: HttpResponse | RequestFailure) -> None:
@@ -204,6 +213,7 @@ class AppClient:
         if app_request.overdue_seconds is not None:
             outcome = _convert_late_outcome(outcome, app_request.timeout, app_request.overdue_seconds)
         if isinstance(outcome, HttpResponse):
+            self._open_requests.record_activity()
             if outcome.stream is not None:
                 self._memory.charge(outcome.stream)
             if request.prefix and has_rewritable_headers(outcome.headers):

@@ -124,6 +124,7 @@ class Receiver:
     def on_progress(self, message_id: str, progress: Progress) -> None:
         """Record a running message's progress, and restart its timeout unless a user has configured that."""
         self.jobs.on_progress(message_id, progress)
+        self.admission.open_requests.record_activity()
         attempts = [(message, call.started_at) for call, message in self.list_calls()]
         attempts += [(slot.message, slot.started_at) for slot in self.admission.list_running()]
         for message, started_at in attempts:

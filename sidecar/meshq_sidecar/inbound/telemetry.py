@@ -194,10 +194,14 @@ class Telemetry:
             add_sample(stats.processing, record.duration_seconds)
         if has_timed_out:
             return  # the caller has already counted this call as a timeout
+        response = result if isinstance(result, HttpResponse) else outcome
+        status = response.effective_status if isinstance(response, HttpResponse) else 0
         if stream is None:
             stats.requests += 1
+            if status:
+                stats.count_status(status)
         else:
-            stream.add_done_callback(partial(self._record_stream_end, series, record.upload))
+            stream.add_done_callback(partial(self._record_stream_end, series, status, record.upload))
         if failure:
             stats.failures += 1
             stats.last_failure = failure
@@ -207,11 +211,12 @@ class Telemetry:
                 add_sample(stats.latency, latency_seconds)
                 add_sample(stats.queue_wait, latency_seconds - record.duration_seconds)
 
-    def _record_stream_end(self, series: InboundKey, upload: BodyStream | None, body: BodyStream) -> None:
+    def _record_stream_end(self, series: InboundKey, status: int, upload: BodyStream | None, body: BodyStream) -> None:
         stats = self._stats.get_series(series, self._clock.monotonic())
         stats.requests += 1
         has_upload_failed = upload is not None and upload.error
         grpc_status = find_status(body.trailers)
+        stats.count_status(status if grpc_status is None else grpc_status.http_status)
         if body.outcome is StreamOutcome.ABORTED and not has_upload_failed:
             stats.failures += 1
             stats.last_failure = "stream-aborted"

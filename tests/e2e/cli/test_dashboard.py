@@ -142,10 +142,16 @@ def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy
     version, caller = read_row(page, "Versions", "75.0%"), read_row(page, "Callers", "75.0%")
 
     assert (listed["Service"], listed["Version"], version["Ready"], caller["Caller"]) == ("mail", "1.0.0", "1/1", "web")
-    durations = [listed[percentile] for percentile in ("P50", "P95", "P99")]
+    assert (listed["2xx"], version["Status 4xx"], caller["Status 5xx"], listed["Oldest open"]) == (
+        "75%",
+        "0%",
+        "25%",
+        "-",
+    )
+    durations = [listed["P95"]]
     for row in (version, caller):
         assert float(row["RPS"]) > 0
-        durations += [row[f"{group} P99"] for group in ("Latency", "Queue wait", "Processing time")]
+        durations += [row[f"{group} P95"] for group in ("Latency", "Queue wait", "Processing")]
     page.goto(f"{dev.control_url}/#/service/web")
     durations.append(read_row(page, "Outgoing calls", "75.0%")["Latency P95"])
     page.goto(f"{dev.control_url}/#/")
@@ -249,7 +255,7 @@ def test_every_page_is_accessible_and_fits_the_screen(
         "topic/orders.v1": 'a[href^="#/message/"]',
         f"message/{dead_letter['id']}": "pre",
         "jobs": 'a[href^="#/job/"]',
-        f"job/{dead_letter['id']}": "text=Dead letter and trace",
+        f"job/{dead_letter['id']}": "#job-dead-letter pre",
         "services": "text=RPS",
         "service/orders": '[aria-label="Callers"]',
     }
@@ -336,7 +342,7 @@ def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_pat
             until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
 
 
-def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Path) -> None:
+def test_jobs_are_paged_filtered_and_cancelled_by_filter(page: "Page", tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
@@ -369,8 +375,32 @@ def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Pat
         page.get_by_role("button", name="51 total").wait_for()
         page.get_by_role("button", name="1 failed").click()
         page.click("a:text-is('/missing')")
-        page.click("text=Dead letter and trace")
         page.wait_for_selector("[aria-label='Dead letter']")
+
+        page.click("nav >> text=Jobs")
+        page.get_by_label("Path").fill("/a")
+        page.keyboard.press("Enter")
+        page.get_by_role("button", name="50 total").wait_for()
+        page.click("text=Cancel matching jobs")
+        page.click("text=Keep jobs")
+        page.click("text=Cancel matching jobs")
+        page.wait_for_selector("text=Cancel 50 jobs?")
+        send("/v1/call/orders/a", "{}", Meshq_Delay="1h")
+        page.get_by_text("51 total").wait_for()
+        page.click("dialog button.danger")
+        page.wait_for_selector("text=50 jobs cancelled.")
+        page.get_by_role("button", name="1 scheduled", exact=True).wait_for()
+
+
+def test_job_page_shows_the_attempts_the_result_and_the_dead_letter(
+    page: "Page", busy_mesh: tuple[DevProcess, str]
+) -> None:
+    page.goto(f"{busy_mesh[0].control_url}/#/jobs?state=failed")
+    page.click("a:text-is('/missing')")
+
+    page.wait_for_selector("[aria-label='Trace'] >> text=attempt 1: the app returned 404")
+    page.wait_for_selector("#job-result >> text=Status 404")
+    page.wait_for_selector("[aria-label='Dead letter'] >> text=Replay")
 
 
 def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_path: Path) -> None:

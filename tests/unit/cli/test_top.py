@@ -195,7 +195,7 @@ def test_fields_missing_from_the_control_api_response_are_shown_as_dashes() -> N
         rows = views.select_rows(view, overview, views.ViewOptions())
         return str(render_table(views.as_table(view, rows, 0))).splitlines()[1:]
 
-    assert [line.split() for line in lines(views.SERVICES_VIEW)] == [["orders", "2.1.0", *["-"] * 14]]
+    assert [line.split() for line in lines(views.SERVICES_VIEW)] == [["orders", "2.1.0", *["-"] * 15]]
     assert [
         len(lines(view)) for view in (views.TOPICS_VIEW, views.QUEUES_VIEW, views.INSTANCES_VIEW, views.PROBLEMS_VIEW)
     ] == [2, 1, 1, 1]

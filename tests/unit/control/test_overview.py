@@ -245,6 +245,54 @@ async def test_check_reports_an_idle_app_that_stays_dead(harness: Harness) -> No
     assert "process died" in (await harness.cli("check")).out
 
 
+@pytest.mark.parametrize(
+    ("calls", "jobs", "settings", "is_hung"),
+    [(10, 0, {}, True), (0, 1, {"MESHQ_APP_TIMEOUT": "2s"}, True), (2, 10, {}, False)],
+    ids=["many calls", "overdue job", "slow work"],
+)
+async def test_silent_app_is_reported_as_hung_until_it_responds(
+    harness: Harness, calls: int, jobs: int, settings: dict[str, Any], is_hung: bool
+) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="16", **settings)
+    web = await harness.start_client("web")
+    orders.app.handler = lambda request: request.ignore_disconnect()
+    pending_calls = [web.call("orders") for _ in range(calls)]
+    for _ in range(jobs):
+        await web.send("orders")
+    await asyncio.sleep(40)
+
+    assert ("appears to be hung on 1 instance of orders@1" in (await harness.cli("check")).out) == is_hung
+    orders.app.respond_with(200)
+    await web.call("orders")
+    assert (await orders.status())["admission"]["reason"] != "hung"
+    for call in pending_calls:
+        call.cancel()
+
+
+async def test_history_is_recorded_without_clients(harness: Harness) -> None:
+    harness.control_options["records_history"] = True
+    await register(harness, "shop", "shop-1")
+    await harness.control_port()
+    await asyncio.sleep(21)
+    await register(harness, "mail", "mail-1")
+
+    body = (await harness.control("GET /v1/overview")).json()
+
+    assert len(body["history"]["topics"]["shop.v1"]["waiting"]) == 5
+    assert "mail" in body["overview"]["services"], "the first client does not get the last sample's state"
+
+
+async def test_history_covers_an_hour_with_fewer_old_samples(harness: Harness) -> None:
+    overview = live.LiveOverview(build_mesh(None, harness.connect_registry(), None, harness.clock), dict, 30)
+    overview.start()
+    await asyncio.sleep(4000)
+
+    times = (await overview.get())["history"]["times"]
+
+    await overview.close()
+    assert (len(times), (times[-1] - times[0]) / 60_000) == (70, pytest.approx(60, abs=2))
+
+
 async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -> None:
     unready = NotReadyStatus(reason="GET /healthz\nanswered 503", seconds=40.0)
     for instance_id, state in (("sick", InstanceState.UNHEALTHY), ("well", InstanceState.READY)):

@@ -44,6 +44,28 @@ async def test_latency_is_split_into_queue_wait_and_processing_for_each_caller(h
     assert from_web["latencySeconds"] == {"p50": about(2), "p95": about(3), "p99": about(3)}
 
 
+async def test_stat_shows_status_classes_and_the_oldest_open_request(harness: Harness) -> None:
+    orders, web = await harness.start("orders"), await harness.start_client("web")
+    for status in (200, 302, 401, 500):
+        orders.app.respond_with(status)
+        await web.call("orders")
+    orders.app.respond_with(401)
+    await web.send("orders")
+    await harness.settle()
+    orders.app.respond_with(200, after=15)
+    slow_call = web.call("orders")
+
+    (row,) = await get_stats(harness, "orders")
+    headings, cells, *_ = (await harness.cli("stat")).out.splitlines()
+
+    assert row["statusShares"] == {"2xx": 0.2, "3xx": 0.2, "4xx": 0.4, "5xx": 0.2}
+    assert 0 < row["oldestOpenSeconds"] <= HEARTBEAT_SECONDS
+    assert cells.split()[headings.split().index("4XX")] == "40%"
+    assert (headings.split()[-1], cells[-1]) == ("OLDEST", "s")
+    await slow_call
+    assert "oldestOpenSeconds" not in (await get_stats(harness, "orders"))[0]
+
+
 async def test_timed_out_call_counts_as_one_failure_whether_it_was_running_or_queued(harness: Harness) -> None:
     orders, web = await harness.start("orders", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("web")
     orders.app.respond_with(200, after=3)
@@ -164,7 +186,7 @@ async def test_stat_command_lists_versions_or_the_callers_of_one_service(harness
 
     versions, callers = [(await harness.cli("stat", *words)).out.splitlines() for words in ((), ("orders.v2",))]
 
-    assert versions[0].split()[:7] == ["SERVICE", "VERSION", "READY", "SUCCESS", "RPS", "P50", "P95"]
+    assert versions[0].split()[:7] == ["SERVICE", "VERSION", "READY", "SUCCESS", "RPS", "2XX", "3XX"]
     assert versions[1].split()[:4] == ["orders", "2.1.0", "1/1", "50.0%"]
     assert [line.split()[1:4] for line in callers[1:]] == [["(all)", "1/1", "50.0%"], ["web", "-", "50.0%"]]
 

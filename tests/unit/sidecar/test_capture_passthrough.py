@@ -229,6 +229,22 @@ async def test_calls_pass_through_while_long_polls_fill_the_default_open_request
     assert await get_status(shop) == 200
 
 
+async def test_hung_app_is_not_blamed_on_the_open_request_limit(harness: Harness, monkeypatch: Patch) -> None:
+    monkeypatch.setattr("meshq.settings.model.DEFAULT_APP_MAX_OPEN", 10)
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    orders.app.respond_with(200, after=45)
+    calls = [shop.call() for _ in range(10)]
+    await asyncio.sleep(30)
+    assert await get_status(shop) == PASSED_THROUGH
+    await asyncio.sleep(6)
+
+    findings = (await harness.cli("check")).out
+
+    assert (findings.count("appears to be hung"), "MESHQ_APP_MAX_OPEN" in findings) == (2, False)
+    await asyncio.gather(*calls)
+
+
 @pytest.mark.parametrize("method", ["POST", "PUT"])
 async def test_first_call_to_a_hanging_broker_runs_once(harness: Harness, monkeypatch: Patch, method: str) -> None:
     shop, orders = await start_shop(harness, monkeypatch)

@@ -55,6 +55,7 @@ from meshq_sidecar.inbound.admission.limits import (
     should_resubscribe,
 )
 from meshq_sidecar.inbound.admission.memory import CallMemory, IntakeMemory
+from meshq_sidecar.inbound.admission.open_requests import OpenRequests
 from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.lease import Lease
@@ -148,6 +149,7 @@ class Admission:
         self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
         self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
         self.slots = ConcurrencyLimiter(concurrency, settings.max_open)
+        self.open_requests = OpenRequests(clock)
         self.capacity = CapacityThrottle(concurrency, self._update)
         self.call_memory = CallMemory(memory, self._update)
         self.memory = IntakeMemory(memory, self._update)
@@ -287,6 +289,9 @@ class Admission:
     def status(self) -> AdmissionStatus:
         """The number of jobs and events that may run concurrently, and what determines it."""
         lowest = min(self._list_limits(), key=lambda status: status.limit)
+        # A hung app runs into other limits, and raising those would not help. The autoscaler must still see an outlier.
+        if self.open_requests.is_app_hung and not (self.stop_reason or self.circuit_breaker.is_outlier):
+            return AdmissionStatus(reason=AdmissionReason.HUNG, limit=lowest.limit)
         if not lowest.limit:
             return lowest
         # These stop or slow the consumers, even if they do not lower the limit.
