@@ -89,7 +89,7 @@ def test_bytes_that_are_not_msgpack_map_are_rejected(packed: bytes) -> None:
 def test_unknown_report_fields_are_ignored() -> None:
     packed = msgpack.packb(
         {
-            "inbound_stats": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, 0, "more"]},
+            "inbound_stats": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, 0, 0, "more"]},
             "z": [1],
             "slots": 4,
             "not_ready_status": ["a", 2, 3],
