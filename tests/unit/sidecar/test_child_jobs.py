@@ -455,3 +455,22 @@ async def test_sdk_jobs_that_send_their_own_successors_can_still_wait_side_by_si
             await mesh.client("shop").send("documents", "POST /tick?remaining=35")
         await mesh.advance(10)
         assert len(waiting) == 2
+
+
+@pytest.mark.parametrize("headers", [{"Prefer": "wait=60"}, {"Accept": "text/event-stream"}], ids=["wait", "stream"])
+async def test_parents_that_wait_for_the_same_child_all_free_their_slots(harness: Harness, headers: Any) -> None:
+    shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
+    await shop.send("documents")
+    path = f"/v1/jobs/{await send_child(documents, parent, key='shared')}"
+    first_wait = documents.request(f"GET {path}", headers=headers)
+    second_parent = await documents.app.next_request()
+    await send_child(documents, second_parent, key="shared")
+    second_wait = documents.request(f"GET {path}", headers=headers)
+
+    (await asyncio.wait_for(documents.app.next_request(), 1)).respond()
+
+    assert (await first_wait).status == 200
+    await harness.settle()
+    assert not second_wait.done()
+    parent.respond()
+    assert (await second_wait).status == 200

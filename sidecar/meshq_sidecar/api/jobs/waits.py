@@ -94,12 +94,14 @@ class JobWaits:
             ParentRequeuedError: The client must stop waiting.
             StoreUnavailableError: As for `SentJobs.read`.
         """
-        if request.held_until is None:
+        held_until = request.held_until
+        if held_until is None:
             return await self._poll(request)
+        request = self._assign_parent(request)
         with self._notifications.listen(request.job_id, wants_progress=bool(request.index)) as listener:
             job = await self._read(request)
             while job is not None and not self._ends_wait(request, job):
-                remaining_seconds = request.held_until - self._clock.monotonic()
+                remaining_seconds = held_until - self._clock.monotonic()
                 if remaining_seconds <= 0:
                     break
                 await self._wait_for_change(request, job, listener, remaining_seconds)
@@ -147,7 +149,7 @@ class JobWaits:
 
     async def open_stream(self, request: JobRead, describe: DescribeJob) -> HttpResponse | None:
         """Return a stream of server-sent events, or None if the job is unknown. Raises `StoreUnavailableError`."""
-        request = replace(request, needs_record=True)
+        request = replace(self._assign_parent(request), needs_record=True)
         job = await self._read(request)
         if job is None:
             child = self._find_child(request)
@@ -223,6 +225,14 @@ class JobWaits:
         """Show a child as running, because its parent may not continue yet. This also frees the memory of its result."""
         record = JobRecord() if job is None or job.record is None else job.record
         return SentJob(id=child.id, caller=self._jobs.service, callee=child.service, record=as_running(record))
+
+    def _assign_parent(self, request: JobRead) -> JobRead:
+        """Attribute a whole wait to one parent, so that the next wait counts for another that has sent the same job."""
+        child = self._find_child(request)
+        if child is None or request.parent_id:
+            return request
+        child.poll_count += 1
+        return replace(request, parent_id=child.parent.id)
 
     def _find_child(self, request: JobRead) -> Child | None:
         return self._get_parents().find_child(request.job_id, request.parent_id)
