@@ -193,19 +193,19 @@ class JobsApi:
         if is_read and timeout_ms is None and not _asks_for_events(request):  # a client that polls will ask again
             store_wait_seconds = _get_wait_seconds(request)
         disconnected = asyncio.Event()
-        operation = partial(self._wait_for_store, operation, store_wait_seconds, disconnected)
+        operation = partial(self._wait_for_store, operation, store_wait_seconds, disconnected, is_read=is_read)
         task = self._tasks.start(self._respond(exchange, operation, format, job_id), "handle /v1/jobs")
         # A cancellation that has begun is completed, even if its client has gone.
         exchange.on_disconnect(task.cancel if is_read else disconnected.set)
 
     async def _wait_for_store(
-        self, operation: _Operation, wait_seconds: float, disconnected: asyncio.Event
+        self, operation: _Operation, wait_seconds: float, disconnected: asyncio.Event, *, is_read: bool
     ) -> HttpResponse:
         """Repeat an idempotent operation while the store is unreachable.
 
         Raises:
-            StoreUnavailableError: The time has passed, the client has disconnected, too many requests are waiting, or
-                the store is full.
+            StoreUnavailableError: The time has passed, the client has disconnected, too many requests are waiting,
+                the store is full, or a read would delay the sidecar's shutdown.
         """
         deadline = self._clock.monotonic() + wait_seconds
         while True:
@@ -215,7 +215,8 @@ class JobsApi:
                 raise
             except StoreUnavailableError:
                 remaining_seconds = deadline - self._clock.monotonic()
-                if remaining_seconds <= 0 or self._store_waiter_count >= MAX_WAITERS:
+                can_wait = self._store_waiter_count < MAX_WAITERS and (self._waits.can_hold or not is_read)
+                if remaining_seconds <= 0 or not can_wait:
                     raise
                 self._store_waiter_count += 1
                 try:

@@ -113,3 +113,12 @@ async def test_former_paths_keep_their_responses(harness: Harness) -> None:
     assert last_event == {"id": job_id, "status": "failed", "state": "cancelled", "reason": "cancelled"}
     response = await front.api(f"GET {path}")
     assert (response.status, response.error, response.headers["Meshq-Job-State"]) == (410, "bad-request", "cancelled")
+
+
+async def test_wait_for_redis_does_not_delay_a_shutdown(harness: Harness) -> None:
+    front = await harness.start_client("front")
+    with harness.faults.outage("store"):
+        wait = front.api("GET /v1/jobs/a", headers=WAIT)
+        await asyncio.sleep(1)
+        await asyncio.wait_for(front.terminate(), 3)
+    assert (await wait).error == "unavailable"
