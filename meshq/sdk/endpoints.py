@@ -71,6 +71,8 @@ def build_response_model(result_type: Any) -> Any:
     """Return FastAPI's `response_model` for an operation, which rejects a result that would arrive changed."""
     if result_type in (bytes, NoneType):
         return None
+    if result_type is Any:  # the caller expects plain JSON, as from an ordinary route
+        return Any
     return Annotated[result_type, AfterValidator(partial(check_result, result_type))]
 
 

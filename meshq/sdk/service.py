@@ -150,7 +150,7 @@ class Service(FastAPI):
         method, target = parse_operation(operation.route)
         path, _, _ = target.partition("?")
         response_model = build_response_model(operation.returns)
-        options.setdefault("response_model_exclude_unset", True)
+        options.setdefault("response_model_exclude_unset", response_model is not Any)
 
         def register(function: F) -> F:
             endpoint = build_operation_endpoint(operation, path, function)

@@ -181,3 +181,16 @@ async def test_calls_jobs_events_and_results_arrive_equal_or_are_rejected() -> N
     assert [(body, body.item[0].model_fields_set) for body in received + results] == [(sent, {"note"})] * 4
     response = pets.openapi()["paths"]["/login"]["post"]["responses"]["200"]
     assert response["content"]["application/json"]["schema"] == {"$ref": "#/components/schemas/Lossy"}
+
+
+async def test_result_of_any_type_arrives_as_json_with_its_defaults() -> None:
+    pets = Service("pets")
+    find = Operation[None, Any]("pets", "GET /", returns=Any)
+
+    @pets.implement(find)
+    async def find_pet() -> Any:
+        return {"pet": Dog(), "born": date(2026, 1, 2)}
+
+    async with TestMesh() as mesh:
+        await mesh.serve(pets)
+        assert await mesh.client("shop").call(find) == {"pet": {"kind": "dog"}, "born": "2026-01-02"}
