@@ -23,8 +23,11 @@ from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq_sidecar.inbound.layers.jobs import ChildKey, TrackedJob
-from meshq_sidecar.inbound.parents import FOLLOW_INTERVAL_SECONDS, Child, parent_requeued_response
+from meshq_sidecar.inbound.parents import Child, parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
+
+FOLLOW_INTERVAL_SECONDS = 0.5
+"""How often a held submission keeps its parent's timeout paused, and checks whether a drain has stranded the child."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +76,8 @@ class AdoptChildren:
         try:
             while not response.done():
                 await self.get_receiver().parents.follow(child)
-                await asyncio.wait([response], timeout=FOLLOW_INTERVAL_SECONDS)
+                with child.parent.holding_request():
+                    await asyncio.wait([response], timeout=FOLLOW_INTERVAL_SECONDS)
                 if child.parent.is_requeued and not response.done():
                     return parent_requeued_response()
             while child.parent.is_waiting:

@@ -8,7 +8,8 @@ outcome only after it has *resumed*, with its permits and a slot.
 """
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from meshq.core.http import HttpResponse, problem_response
@@ -25,8 +26,8 @@ from meshq_sidecar.inbound.lease import Lease
 
 MAX_RESUME_SECONDS = 5.0
 """How long a request is held while its parent waits for its permits and a slot."""
-FOLLOW_INTERVAL_SECONDS = 0.5
-"""How often a held request renews its parent's wait, which the outcome of another child may have ended."""
+REACTION_SECONDS = 0.02
+"""How long a resumed parent has to cancel its requests for other children. If any remains, it waits again."""
 PERMIT_POLL_SECONDS = 0.25
 MAX_EXTENSION_INTERVAL_SECONDS = 60.0
 MAX_RESULTS_PER_EXTENSION = 500
@@ -128,6 +129,7 @@ class Parent:
         self._lease = slot.message.lease
         self._result_ttl = result_ttl
         self._is_closed = False
+        self._held_request_count = 0
         self._resume_lock = asyncio.Lock()
         self._extender: asyncio.Task[None] | None = None
         self._timeout = context.admission.get_attempt_timeout(slot.message, slot.started_at)
@@ -163,6 +165,19 @@ class Parent:
         if self._extender is None:
             self._extender = context.tasks.start(self._extend_results(), "keep the results of child jobs")
 
+    @contextmanager
+    def holding_request(self) -> Iterator[None]:
+        """Count a request that is being held for a pending child."""
+        self._held_request_count += 1
+        try:
+            yield
+        finally:
+            self._held_request_count -= 1
+
+    def _wait_for_other_children(self) -> None:
+        if self._held_request_count:
+            self.wait()
+
     async def try_resume(self) -> bool:
         """Take the permits and a slot back within `MAX_RESUME_SECONDS`. Return whether the handler may continue."""
         if self.is_waiting:
@@ -184,6 +199,7 @@ class Parent:
                     self._limiter.lend(self._lease)
                 else:
                     self._end_wait()
+                    asyncio.get_running_loop().call_later(REACTION_SECONDS, self._wait_for_other_children)
 
     def _end_wait(self) -> None:
         if self.is_waiting:

@@ -14,11 +14,12 @@ async def test_parent_and_watcher_learn_of_an_outcome_at_once() -> None:
 
     @documents.post("/page")
     async def page() -> None:
-        await asyncio.sleep(7.3)
+        await asyncio.sleep(1.3)
 
     @documents.post("/")
     async def convert(ctx: Context) -> None:
-        await (await ctx.mesh.send("documents", "POST /page")).result()
+        pages = [await ctx.mesh.send("documents", f"POST /page?number={number}") for number in range(4)]
+        await asyncio.gather(*(page.result() for page in pages))
 
     async with TestMesh() as mesh:
         await mesh.serve(documents, settings={"MESHQ_APP_CONCURRENCY": "1"})
@@ -26,7 +27,7 @@ async def test_parent_and_watcher_learn_of_an_outcome_at_once() -> None:
         started_at = mesh.now
         *_, last = [status async for status in job.watch()]
         assert last.state == "succeeded"
-        assert mesh.now - started_at < 7.4
+        assert mesh.now - started_at < 4 * 1.3 + 0.15
 
 
 async def test_waiter_beyond_the_limit_of_held_requests_polls(

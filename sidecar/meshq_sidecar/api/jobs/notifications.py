@@ -62,8 +62,8 @@ class JobNotifications:
             if not self._listeners[tag]:
                 del self._listeners[tag]
 
-    async def wait(self, listener: Listener, callee: str, timeout: float) -> bool:
-        """Wait up to `timeout` seconds for a notification since the previous wait, and return whether there was one."""
+    async def wait(self, listener: Listener, callee: str, timeout: float) -> None:
+        """Wait up to `timeout` seconds for a notification since the previous wait."""
         if callee not in self._waiter_counts:
             self._tasks.start(self._read_changes(callee), "read the changes of jobs")
         self._waiter_counts[callee] += 1
@@ -71,9 +71,7 @@ class JobNotifications:
             await wait_for_event(listener.notified, timeout)
         finally:
             self._waiter_counts[callee] -= 1
-        is_notified = listener.notified.is_set()
         listener.notified.clear()
-        return is_notified
 
     def notify_all(self) -> None:
         self._notify(self._listeners, is_outcome=True)

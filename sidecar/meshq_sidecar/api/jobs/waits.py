@@ -23,7 +23,7 @@ from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.api.jobs.notifications import STORE_RETRY_SECONDS, JobNotifications, Listener
 from meshq_sidecar.api.jobs.responses import get_index
 from meshq_sidecar.api.jobs.sent_jobs import SentJob, SentJobs, as_running
-from meshq_sidecar.inbound.parents import FOLLOW_INTERVAL_SECONDS, Child, Parents
+from meshq_sidecar.inbound.parents import Child, Parents
 
 POLL_SECONDS = 5.0
 """How often a waiter reads its job without a notification."""
@@ -206,13 +206,11 @@ class JobWaits:
         if child is None:
             await self._notifications.wait(listener, job.callee, timeout)
             return
-        steps = math.ceil(timeout / FOLLOW_INTERVAL_SECONDS)
-        for _ in range(steps):
+        with child.parent.holding_request():
             await self._get_parents().follow(child)
             if child.parent.is_requeued:
                 raise ParentRequeuedError
-            if await self._notifications.wait(listener, job.callee, timeout / steps):
-                return
+            await self._notifications.wait(listener, job.callee, timeout)
 
     async def _read(self, request: JobRead) -> SentJob | None:
         read = self._jobs.read_with_record if request.needs_record else self._jobs.read
