@@ -19,7 +19,7 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.delivery.results import PENDING_CALL_TTL_SECONDS, make_job_id
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.job_updates import Miss
-from meshq.core.jobs import JobState
+from meshq.core.jobs import JobQuery, JobState
 from meshq.core.names import format_service, topic_name
 from meshq.core.protocol.call import Call, JobOptions
 from meshq.core.protocol.job_ids import make_nonce
@@ -239,7 +239,8 @@ class Scheduler:
             if record is None or record.state != JobState.QUEUED or record.attempt:
                 return False
             queues = [work_queue(topic_name(service, record.major)), held_queue(service)]
-            if any(stats.ready for stats in await self._broker.stats(queues)):
+            has_backlog = any(stats.ready for stats in await self._broker.stats(queues))
+            if has_backlog and not await self._has_started_job_after(service, record.created_ms):
                 return True
             if record.misses:
                 return False
@@ -248,6 +249,12 @@ class Scheduler:
         except StoreUnavailableError:
             return False
         return True
+
+    async def _has_started_job_after(self, service: str, created_ms: int) -> bool:
+        """Return whether a later job has started, so that the backlog may no longer contain one of that time."""
+        states = frozenset((JobState.RUNNING, JobState.RETRYING, JobState.SUCCEEDED, JobState.FAILED))
+        query = JobQuery(service=service, states=states, since_ms=created_ms + 1, limit=1)
+        return bool((await self._store.list_jobs(query, self._clock.mesh_ms())).jobs)
 
     async def _send(self, state: _ScheduleState, due_ms: int) -> None:
         """Send one run, and advance the cursor in memory. Raise `ProblemError` unless the broker has confirmed it."""

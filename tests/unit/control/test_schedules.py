@@ -283,3 +283,25 @@ async def test_test_mesh_sends_every_run_as_its_clock_advances() -> None:
 
         assert due_times == ["03:00 UTC"] * 3
         mesh.assert_sent("orders", "POST /compact", times=3)
+
+
+@pytest.mark.slow
+async def test_lost_outcome_does_not_stop_the_schedule_of_a_service_with_a_backlog(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("shop")
+    await shop.send("orders")
+    blocker = await orders.app.next_request()
+    await harness.set_route("orders", schedules=[MINUTELY])
+    await asyncio.sleep((get_next_minute_ms(harness) - harness.now_ms) / 1000 + 5)
+    with harness.faults.stop_replication():
+        blocker.respond()
+        (await orders.app.next_request()).respond()
+        await asyncio.sleep(2)
+
+    for _ in range(15):
+        await shop.send("orders")
+    await asyncio.sleep(120)
+    orders.app.respond_with(200)
+    orders.app.in_flight[0].respond()
+    await asyncio.sleep(1)
+
+    assert [request.target for request in orders.app.requests].count("/compact") == 2
