@@ -441,8 +441,6 @@ def get_change_tag(job_id: str) -> str:
 class JobChanges(NamedTuple):
     """The jobs of one history that have changed, as returned by `get_change_tag`."""
 
-    outcomes: list[str]
-    """The jobs whose caller may now have a result, or may know that none will come."""
-    others: list[str]
+    tags: list[str]
     cursor: str
     """Where the next read continues."""

@@ -184,11 +184,11 @@ class Store(Protocol):
     async def find_job(self, caller: str, job_id: str) -> Job | None:
         """Like `get_job`, for a job whose callee is unknown. It costs another round trip."""
 
-    async def wait_for_job_changes(self, service: str, caller: str, cursor: str) -> JobChanges:
+    async def wait_for_job_changes(self, service: str, caller: str, cursor: str, *, outcomes_only: bool) -> JobChanges:
         """Return the jobs that `update_jobs` and `put_result` have changed since `cursor`, or recently if it is "".
 
         If there are none, this waits for a few seconds. Changes can be missing if the reader is far behind, or after a
-        fault.
+        fault. `outcomes_only` selects the changes after which the caller may have a result, or know that none will come.
         """
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:

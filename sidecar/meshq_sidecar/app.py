@@ -306,9 +306,9 @@ class Sidecar:
                 outages=self._outages,
             )
         )
-        notifications = JobNotifications(self._store, settings.service)
+        self._job_notifications = JobNotifications(self._store, settings.service)
         self._job_waits = self._close_on_stop(
-            JobWaits(self._sent_jobs, notifications, clock, get_parents=lambda: self._receiver.parents)
+            JobWaits(self._sent_jobs, self._job_notifications, clock, get_parents=lambda: self._receiver.parents)
         )
         self.jobs_api = self._close_on_stop(
             JobsApi(self._sent_jobs, self._job_waits, clock, sender.claim_check, get_receiver=lambda: self._receiver)
@@ -425,6 +425,7 @@ class Sidecar:
             settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, self._retry_reporter),
             counters=self._counters,
+            on_result_stored=self._job_notifications.on_result_stored,
             journal=sender.journal,
             tracer=sender.tracer,
             inbox=sender.inbox,

@@ -9,6 +9,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing
     jobs:{<service>/<caller>}:waiting       the index of the limited and delayed jobs (count_waiting_jobs.lua)
     jobs:{<service>/<caller>}:changes       a stream of the latest changes, for waiters (job_changes.lua)
+    jobs:{<service>/<caller>}:outcomes      a stream of those changes that can end a job
     cancelled:{<service>}:parents           the cancelled jobs whose children the service has yet to cancel
     {quota}:jobs                            the size of every history (report_history.lua)
 
@@ -51,6 +52,7 @@ REPORT_INTERVAL_SECONDS = 5.0
 """How often a writer reports the size of a history and learns its share of the mesh-wide limit."""
 MAX_REMEMBERED_SHARES = 1000
 
+_STREAMS = ("changes", "outcomes")
 _COUNT_ONLY = 0
 """The limit that makes scan_jobs.lua return a count for each state, instead of jobs."""
 _RECORD_DECODER = msgspec.msgpack.Decoder(JobRecord)
@@ -121,7 +123,7 @@ class RedisJobHistory:
         history = f"{service}/{caller}"
         share = self._share_by_history.get(history, self._initial_share)
         keys = [
-            self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps", "waiting", "changes")
+            self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps", "waiting", *_STREAMS)
         ]
         encoded_updates = msgspec.msgpack.encode(dict(updates))
         args = (self._record_prefix(history), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
@@ -173,11 +175,12 @@ class RedisJobHistory:
 
     def announce_result(self, service: str, caller: str, job_id: str) -> None:
         """Notify the job's waiters. The result's own function cannot, because it runs in another hash slot."""
-        keys = [self.get_changes_key(service, caller)]
-        self._batcher.call_nowait("announce_results", f"{service}/{caller}", keys, (job_id,))
+        history = f"{service}/{caller}"
+        keys = [self._history_key(history, stream) for stream in _STREAMS]
+        self._batcher.call_nowait("announce_results", history, keys, (job_id,))
 
-    def get_changes_key(self, service: str, caller: str) -> str:
-        return self._history_key(f"{service}/{caller}", "changes")
+    def get_changes_key(self, service: str, caller: str, *, outcomes_only: bool) -> str:
+        return self._history_key(f"{service}/{caller}", "outcomes" if outcomes_only else "changes")
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
         """Return the newest matching jobs of all histories. An unreadable history is reported as a gap."""

@@ -328,8 +328,8 @@ class RedisStore:
     async def find_job(self, caller: str, job_id: str) -> Job | None:
         return await self.jobs.find(caller, job_id)
 
-    async def wait_for_job_changes(self, service: str, caller: str, cursor: str) -> JobChanges:
-        key = self.jobs.get_changes_key(service, caller)
+    async def wait_for_job_changes(self, service: str, caller: str, cursor: str, *, outcomes_only: bool) -> JobChanges:
+        key = self.jobs.get_changes_key(service, caller, outcomes_only=outcomes_only)
         block_ms = _to_ms(MAX_BLOCKING_READ_SECONDS)
         args = ("XREAD", "COUNT", MAX_CHANGE_ENTRIES, "BLOCK", block_ms, "STREAMS", key, cursor or "0-0")
         timeout = MAX_BLOCKING_READ_SECONDS + self._timeout
@@ -340,14 +340,12 @@ class RedisStore:
                 raise streams
         except REDIS_ERRORS as error:
             raise StoreUnavailableError(self._endpoint.describe_error(error, timeout)) from error
-        outcomes: list[str] = []
-        others: list[str] = []
+        tags: list[str] = []
         for _, entries in streams or ():
             for entry_id, fields in entries:
-                outcomes += fields.get(b"outcomes", b"").decode("latin-1").split()
-                others += fields.get(b"others", b"").decode("latin-1").split()
+                tags += fields.get(b"tags", b"").decode("latin-1").split()
                 cursor = entry_id.decode()
-        return JobChanges(outcomes, others, cursor)
+        return JobChanges(tags, cursor)
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
         return await self.jobs.pop_cancelled_parents(service, max_count)

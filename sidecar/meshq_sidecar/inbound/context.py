@@ -56,6 +56,8 @@ class InboundContext:
     settlement: Settlement
     telemetry: Telemetry
     counters: InboundCounters
+    on_result_stored: Callable[[str], None]
+    """Receives the ID of a job that this service has sent."""
     journal: Journal
     tracer: Tracer | None
     inbox: int

@@ -96,6 +96,7 @@ class ResultWriter:
             )
             self._context.metrics.count("forged_reply")
             return None
+        self._context.on_result_stored(result.id)
         blob = get_result_blob(stored)
         was_body_moved = stored is not result  # the callback then uses the original body, not the stored object
         is_needed_by_callback = not was_body_moved and result.callback and is_authentic

@@ -256,9 +256,10 @@ async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBac
 async def test_changes_of_records_and_results_are_announced_to_other_clients(stores: StoreBackend) -> None:
     writer, reader = await stores.connect(), await stores.connect()
     await writer.update_jobs("ocr", "front", {"a": Accept(), "b": Cancel(cancelled_by="caller")})
-    changes = await reader.wait_for_job_changes("ocr", "front", cursor="")
-    assert (changes.outcomes, changes.others) == (["b"], ["a"])
+    changes = await reader.wait_for_job_changes("ocr", "front", cursor="", outcomes_only=False)
+    outcomes = await reader.wait_for_job_changes("ocr", "front", cursor="", outcomes_only=True)
+    assert (sorted(changes.tags), outcomes.tags) == (["a", "b"], ["b"])
 
     await writer.put_result("front", "a", "ocr", b"result", status=200)
-    changes = await reader.wait_for_job_changes("ocr", "front", changes.cursor)
-    assert (changes.outcomes, changes.others) == (["a"], [])
+    assert (await reader.wait_for_job_changes("ocr", "front", changes.cursor, outcomes_only=False)).tags == ["a"]
+    assert (await reader.wait_for_job_changes("ocr", "front", outcomes.cursor, outcomes_only=True)).tags == ["a"]

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from meshq.core.jobs import get_change_tag
 from meshq.interfaces import Store, StoreUnavailableError
@@ -29,8 +30,13 @@ class Listener:
     notified: asyncio.Event = field(default_factory=asyncio.Event)
 
 
+class _Stream(NamedTuple):
+    callee: str
+    outcomes_only: bool
+
+
 class JobNotifications:
-    """Reads the changes of the jobs that `service` has sent, over one connection per callee that has waiters."""
+    """Reads the changes of the jobs that `service` has sent, over one connection per stream that has waiters."""
 
     def __init__(self, store: Store, service: str) -> None:
         self.listener_count = 0
@@ -38,10 +44,10 @@ class JobNotifications:
         self._service = service
         self._listeners: defaultdict[str, dict[Listener, None]] = defaultdict(dict)
         """Ordered sets, by `get_change_tag`."""
-        self._waiter_counts = Counter[str]()
-        """By callee. A callee has an entry, possibly 0, while its changes are being read."""
-        self._cursors: dict[str, str] = {}
-        """By callee. A cursor outlasts its reader, so that nothing is missed between two waits."""
+        self._waiter_counts = Counter[_Stream]()
+        """A stream has an entry, possibly 0, while it is being read."""
+        self._cursors: dict[_Stream, str] = {}
+        """A cursor outlasts its reader, so that nothing is missed between two waits."""
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
@@ -64,14 +70,19 @@ class JobNotifications:
 
     async def wait(self, listener: Listener, callee: str, timeout: float) -> None:
         """Wait up to `timeout` seconds for a notification since the previous wait."""
-        if callee not in self._waiter_counts:
-            self._tasks.start(self._read_changes(callee), "read the changes of jobs")
-        self._waiter_counts[callee] += 1
+        stream = _Stream(callee, outcomes_only=not listener.wants_progress)
+        if stream not in self._waiter_counts:
+            self._tasks.start(self._read_changes(stream), "read the changes of jobs")
+        self._waiter_counts[stream] += 1
         try:
             await wait_for_event(listener.notified, timeout)
         finally:
-            self._waiter_counts[callee] -= 1
+            self._waiter_counts[stream] -= 1
         listener.notified.clear()
+
+    def on_result_stored(self, job_id: str) -> None:
+        """Notify this sidecar's own waiters two round trips before Redis does."""
+        self._notify([get_change_tag(job_id)], is_outcome=True)
 
     def notify_all(self) -> None:
         self._notify(self._listeners, is_outcome=True)
@@ -82,17 +93,18 @@ class JobNotifications:
                 if is_outcome or listener.wants_progress:
                     listener.notified.set()
 
-    async def _read_changes(self, callee: str) -> None:
-        while self._waiter_counts[callee]:
+    async def _read_changes(self, stream: _Stream) -> None:
+        while self._waiter_counts[stream]:
             # An error drops the cursor, because the next server's clock, from which cursors derive, may be behind.
-            cursor = self._cursors.pop(callee, "")
+            cursor = self._cursors.pop(stream, "")
             try:
-                changes = await self._store.wait_for_job_changes(callee, self._service, cursor)
+                changes = await self._store.wait_for_job_changes(
+                    stream.callee, self._service, cursor, outcomes_only=stream.outcomes_only
+                )
             except StoreUnavailableError as error:
                 logger.debug("failed to read the changes of jobs: %s", error)
                 await asyncio.sleep(STORE_RETRY_SECONDS)
                 continue
-            self._cursors[callee] = changes.cursor
-            self._notify(changes.outcomes, is_outcome=True)
-            self._notify(changes.others, is_outcome=False)
-        del self._waiter_counts[callee]
+            self._cursors[stream] = changes.cursor
+            self._notify(changes.tags, is_outcome=stream.outcomes_only)
+        del self._waiter_counts[stream]

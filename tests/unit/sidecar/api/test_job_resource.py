@@ -34,12 +34,16 @@ async def test_waiters_on_any_instance_learn_of_the_end_at_once(harness: Harness
 
 
 async def test_poll_covers_a_lost_notification(harness: Harness) -> None:
-    ocr, front = await harness.start("ocr"), await harness.start_client("front")
+    await harness.start("ocr")
+    front = await harness.start_client("front")
+    job_id = await front.send("ocr", headers={"Meshq-Delay": "1h"})
     with harness.faults.outage("store", method="wait_for_job_changes"):
-        result = front.api(f"GET /v1/jobs/{await front.send('ocr')}/result", headers=WAIT)
+        result = front.api(f"GET /v1/jobs/{job_id}/result", headers=WAIT)
         await asyncio.sleep(1)
-        (await ocr.app.next_request()).respond()
-        assert (await asyncio.wait_for(result, POLL_SECONDS)).status == 200
+        await front.api(f"DELETE /v1/jobs/{job_id}")
+        await asyncio.sleep(1)
+        assert not result.done()
+        assert (await asyncio.wait_for(result, POLL_SECONDS)).error == "cancelled"
 
 
 async def test_wait_outlasts_a_redis_outage_and_ends_with_its_time_or_the_sidecar(harness: Harness) -> None:

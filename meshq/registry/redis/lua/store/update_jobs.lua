@@ -1,7 +1,7 @@
 -- Applies commands to the jobs that one service has sent to another, and evicts the oldest finished jobs.
 -- The field indexes, `new_record`, `read_summary` and the shared constants come from job_prelude.py.
 -- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py),
---   the waiting index (see count_waiting_jobs.lua), the stream of changes (see job_changes.lua).
+--   the waiting index (see count_waiting_jobs.lua), the streams of changes and of outcomes (see job_changes.lua).
 --   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot. A cursor can outlive
 --   its record, whose ID a later job can reuse, so it is valid only if the creation times match.
 -- ARGS: key prefix of the records, encoded map of job ID to `JobUpdate`, maximum number of indexed jobs,
@@ -418,8 +418,9 @@ local function evict(index, prefix, count, ttl_ms)
   return cursors
 end
 
-return for_each_item(5, 7, function(key_offset, arg_offset)
-  local unfinished_index, finished_index, gaps, waiting_index, changes = unpack(KEYS, key_offset + 1, key_offset + 5)
+return for_each_item(6, 7, function(key_offset, arg_offset)
+  local unfinished_index, finished_index, gaps, waiting_index = unpack(KEYS, key_offset + 1, key_offset + 4)
+  local changes, outcomes = unpack(KEYS, key_offset + 5, key_offset + 6)
   local prefix, updates, limit, missed_ms = unpack(ARGS, arg_offset + 1, arg_offset + 4)
   -- Redis converts a number argument to a string on every call, which is slow.
   local unfinished_ttl = format_int(ARGS[arg_offset + 5])
@@ -430,7 +431,7 @@ return for_each_item(5, 7, function(key_offset, arg_offset)
   local finished = {}
   local noteworthy = {}
   local outcome_ids = {}
-  local other_ids = {}
+  local changed_ids = {}
   local ended_waits = {}
   local new_waits = {}
   local written_indexes = {}
@@ -448,8 +449,10 @@ return for_each_item(5, 7, function(key_offset, arg_offset)
     local old_wait = stored and get_waiting_entry(id, stored, unfinished_ttl)
     local record = apply_update(stored, update)
     if record then
-      local ids = is_outcome(record) and outcome_ids or other_ids
-      ids[#ids + 1] = id
+      changed_ids[#changed_ids + 1] = id
+      if is_outcome(record) then
+        outcome_ids[#outcome_ids + 1] = id
+      end
       local new_wait = get_waiting_entry(id, record, unfinished_ttl)
       if old_wait then
         ended_waits[#ended_waits + 1] = old_wait
@@ -491,7 +494,8 @@ return for_each_item(5, 7, function(key_offset, arg_offset)
     end
   end
 
-  announce_changes(changes, outcome_ids, other_ids)
+  announce(changes, changed_ids)
+  announce(outcomes, outcome_ids)
   remove_from_index(unfinished_index, finished)
   remove_from_index(finished_index, opened)
   add_to_index(unfinished_index, added)
