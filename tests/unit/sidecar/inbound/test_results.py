@@ -64,6 +64,7 @@ async def test_durable_call_result_is_stored_and_posted_to_the_callback_path(har
         "meshq-request-id": call_id,
         "meshq-request-status": "done",
         "meshq-request-code": "201",
+        "meshq-job-state": "succeeded",
     }
     assert ((await checkout.result(call_id)).body, await harness.depth(CALLBACKS)) == (b"made", (0, 1))
     callback.respond()
