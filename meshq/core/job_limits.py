@@ -30,6 +30,8 @@ PERMIT_LEASE_MS = 10_000
 """How long a reservation lasts, or the permit of a dead instance."""
 RECHECK_MS = 5000
 """How long a refusal by a concurrency stands without a release, because permits can also expire."""
+SLOT_DESCRIPTION = "a free slot"
+"""What a held job waits for if no allowance blocks it."""
 
 _MS_BY_UNIT = {"s": 1000, "m": 60_000, "h": 3_600_000}
 
@@ -38,7 +40,7 @@ class JobLimit(NamedTuple):
     """One entry of a route policy's `limits`.
 
     It covers the jobs under the prefix `path`, separately for each value of the label named `label`. A field with its
-    default value is unset.
+    default value is unset. Without a rate or a concurrency, it has no allowances, and only makes those values take turns.
     """
 
     path: str = ""

@@ -303,11 +303,12 @@ class Retry(StrictModel):
 
 
 class Limit(StrictModel):
-    """A limit on how jobs start, across all instances. It needs a `rate`, a `concurrency` or both."""
+    """A limit on how jobs start, across all instances. It needs a `label`, a `rate` or a `concurrency`."""
 
     model_config = ConfigDict(
         json_schema_extra={
             "anyOf": [
+                {"properties": {"label": {"type": "string"}}, "required": ["label"]},
                 {"properties": {"rate": {"type": "string"}}, "required": ["rate"]},
                 {"properties": {"concurrency": {"type": "integer"}}, "required": ["concurrency"]},
             ]
@@ -317,7 +318,7 @@ class Limit(StrictModel):
     path: _JobPath | None = None
     """Only jobs whose path starts with these segments. Default: all jobs."""
     label: _JobLabel | None = None
-    """Gives each value of this label its own allowance. Jobs without the label share one."""
+    """The values of this label take turns at the slots, each with its own allowance. Jobs without it share one."""
     rate: Annotated[str, matching_pattern(RATE_PATTERN, "a rate such as 10/s, 100/m or 500/h")] | None = None
     """How many jobs may start per second, minute or hour: `100/m`. The starts are spread evenly."""
     concurrency: Annotated[int, integer(1, MAX_CONCURRENCY)] | None = None
@@ -325,8 +326,8 @@ class Limit(StrictModel):
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> Self:
-        if self.rate is None and self.concurrency is None:
-            raise ValueError("a limit needs a rate or a concurrency, as in {label: tenant, rate: 2/s}")
+        if self.label is None and self.rate is None and self.concurrency is None:
+            raise ValueError("a limit needs a label, a rate or a concurrency, as in {label: tenant, rate: 2/s}")
         return self
 
     def to_limit(self) -> JobLimit:

@@ -3,7 +3,8 @@
 A workload is the instances of one major version of a service, and a topic such as `orders.v2` names that version.
 Work is grouped by the workload that must do it, not by queue. There are two kinds:
 
-- Shared messages, which any replica can consume, including those in external queues. They determine the replica count.
+- Shared messages, which any replica can consume, including those in external queues, and held jobs that lack only a
+  slot. They determine the replica count.
 - Other work, which requires just one instance: results of the service's calls, event logs being copied for a stream
   replay, events for individual instances, spooled messages, jobs that wait for a limit, and other services that wait
   for this one to start.
@@ -101,6 +102,7 @@ class ReportIndex:
         """By target topic, the messages that senders have spooled: stored on disk until the broker accepts them."""
         self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
         """The statistics of handled messages by topic and instance, including draining instances."""
+        self.runnable_held_count_by_topic: Counter[str] = Counter()
         for (service, instance_id), report in reports.items():
             self._add_report(service, instance_id, report)
 
@@ -119,6 +121,9 @@ class ReportIndex:
         for topic_name, stats in report.inbound_stats.items():
             if get_topic_service(topic_name) == service:
                 self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
+        for topic_name, count in report.runnable_held_counts.items():
+            if get_topic_service(topic_name) == service:  # not summed: a former dispatcher has reported the same jobs
+                self.runnable_held_count_by_topic |= Counter({topic_name: count})
 
     def add_overflow(self, overflow: Overflow) -> None:
         """Add the statistics of a caller that the load reports miss, such as the control API."""
@@ -187,13 +192,14 @@ def count_shared_messages(
         for stats in mesh_stats.report_index.inbound_stats_by_topic[name].values()
     )
     at_callers = sum(overflow.waiting_calls for overflow in mesh_stats.list_overflows(workload))
+    held = sum(mesh_stats.report_index.runnable_held_count_by_topic[name] for name in workload.served_topics)
     ready = _sum_if_known([queue.ready for queue in queues])
     in_flight = _sum_if_known([queue.in_flight for queue in queues])
     dequeued = None
     if all(queue.dequeued_total is not None for queue in queues):
         dequeued = {queue.queue: queue.dequeued_total or 0.0 for queue in queues}
     return SharedQueueCounts(
-        waiting=None if ready is None else ready + at_callers,
+        waiting=None if ready is None else ready + at_callers + held,
         in_flight=None if in_flight is None else in_flight + uncounted_in_flight,
         dequeued=dequeued,
         waiting_calls=at_callers + sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),

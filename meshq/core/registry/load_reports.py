@@ -134,6 +134,8 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Maps each service to which it has recently failed to open a peer connection to the `PeerProblem`."""
     has_app_exited: bool = False
     """Whether an app that had been healthy has refused connections, or closed its last link, in the last minute."""
+    runnable_held_counts: Mapping[str, Count] = {}
+    """The jobs in the held queue that lack only a slot. Only the service's dispatcher reports them."""
 
 
 class InstanceReport(NamedTuple):
@@ -174,6 +176,7 @@ def truncate_report(report: LoadReport) -> LoadReport:
         outbound_stats=_keep_busiest_topics(report.outbound_stats, lambda stats: stats.sent),
         spooled_counts=_keep_busiest_topics(report.spooled_counts, lambda count: count),
         retrying_counts=_keep_busiest_topics(report.retrying_counts, lambda count: count),
+        runnable_held_counts=_keep_busiest_topics(report.runnable_held_counts, lambda count: count),
         awaited_topics=report.awaited_topics[:MAX_TOPICS],
         external_queues=report.external_queues[:MAX_TOPICS],
         replay_progress=dict(islice(report.replay_progress.items(), MAX_TOPICS)),

@@ -19,8 +19,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from msgspec.structs import replace
-
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, callbacks_queue, is_partition_queue
@@ -29,14 +27,13 @@ from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER
 from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
-from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH, MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.decode import DecodedRequest, Results, decode_or_settle
+from meshq_sidecar.inbound.decode import DecodedRequest, Results, build_message, decode_or_settle, normalize_request
 from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.peers import get_queue_id
@@ -417,24 +414,11 @@ class QueueConsumer:
         if fingerprint in self._settled:
             context.metrics.count("copy_dropped")
             return True
-        message = self._build_message(Lease(delivery, callback.attempt_key), callback, selector=None)
+        message = build_message(context, self._source, Lease(delivery, callback.attempt_key), callback, selector=None)
         await context.settlement.republish(message, callback, queue=callbacks_queue(context.identity.service))
         if not callback.durable.may_recur:
             self._settled.add(fingerprint)
         return True
-
-    def _build_message(self, lease: Lease, request: Request, selector: Selector | None) -> Message:
-        sender = self._context.identify_sender(lease.delivery, request.caller, request.verified_caller)
-        reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(lease.delivery.reply_to)
-        return Message(
-            request=request,
-            selector=selector,
-            sender=sender,
-            source=self._source,
-            lease=lease,
-            received_at=self._context.clock.monotonic(),
-            reply_to=reply_to,
-        )
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, can_accept: bool) -> None:
         """Start a task for a request, unless it duplicates a known message.
@@ -442,11 +426,7 @@ class QueueConsumer:
         `can_accept` is False if the consumer has unsubscribed or is out of memory. A new message is then requeued.
         """
         context = self._context
-        if not request.is_durable:  # it is from an external client, which may send identical messages
-            request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
-            request = replace(request, id=get_stable_message_id(request))
-        if request.durable.held is not None and delivery.user_id != context.broker.user:
-            request = request.with_delivery(held=None)  # a caller must not jump the line by posing as the dispatcher
+        request = normalize_request(context, delivery, request)
         is_unique = not request.durable.may_recur and request.native is None
         attempt_key = request.attempt_key
         lease = Lease(
@@ -468,7 +448,7 @@ class QueueConsumer:
             return
         if is_unique:
             self._by_fingerprint[lease.fingerprint] = lease
-        message = self._build_message(lease, request, selector)
+        message = build_message(context, self._source, lease, request, selector)
         if can_accept and self._is_handing_over:
             # The subscription remains, so a requeued message would come right back.
             self._held[lease] = message, None

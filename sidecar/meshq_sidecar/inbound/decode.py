@@ -9,6 +9,8 @@ import logging
 from functools import lru_cache
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, UnsupportedWireVersionError
@@ -18,7 +20,10 @@ from meshq.core.selectors import Selector
 from meshq.core.subscriptions.routing import matches_binding_pattern
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Delivery
+from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.version_skew import MAX_DEFERRAL_MS, unwrap_delivery
@@ -64,6 +69,32 @@ def decode_or_settle(
     except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
         _settle_undecodable(context, source, delivery, error, deferred_since_ms)
         return None
+
+
+def normalize_request(context: InboundContext, delivery: Delivery, request: Request) -> Request:
+    """Return the request as a durable one, without the state that only this service may set."""
+    if not request.is_durable:  # it is from an external client, which may send identical messages
+        request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
+        request = replace(request, id=get_stable_message_id(request))
+    if request.durable.held is not None and delivery.user_id != context.broker.user:
+        request = request.with_delivery(held=None)  # a caller must not jump the line by posing as the dispatcher
+    return request
+
+
+def build_message(
+    context: InboundContext, source: QueueSource, lease: Lease, request: Request, selector: Selector | None
+) -> Message:
+    sender = context.identify_sender(lease.delivery, request.caller, request.verified_caller)
+    reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(lease.delivery.reply_to)
+    return Message(
+        request=request,
+        selector=selector,
+        sender=sender,
+        source=source,
+        lease=lease,
+        received_at=context.clock.monotonic(),
+        reply_to=reply_to,
+    )
 
 
 @lru_cache(maxsize=1024)

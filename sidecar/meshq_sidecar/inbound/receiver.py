@@ -28,7 +28,7 @@ from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.parents import Parents
 from meshq_sidecar.inbound.results import ResultWriter
-from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
+from meshq_sidecar.inbound.stacks import build_call_stack, build_sorting_stack, build_stack
 from meshq_sidecar.inbound.unwritten import Write
 from meshq_sidecar.inbound.waiting_jobs import WaitingJobMonitor
 
@@ -60,12 +60,14 @@ class Receiver:
         """This service's instances in the latest snapshot; None if that is stale."""
         self.admission = context.admission
         self.jobs = JobTracker(context)
-        self.dispatcher = DispatcherElection(context)
-        self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
+        bodies = StoredBodies(context, claim_check, settings.max_stream_body)
+        self.dispatcher = DispatcherElection(
+            context, lambda: build_sorting_stack(context, self.jobs, self._limiter, bodies)
+        )
+        self._limiter: JobLimiter = JobLimiter(context, self.jobs, self.dispatcher)
         self.parents = Parents(context, self.jobs, self._limiter, settings.result_ttl)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         self.direct = DirectRequests(context, topic_name(settings.service, settings.service_version.major))
-        bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         build_queue_stack = partial(build_stack, context, self.jobs, self._limiter, bodies)
         self.consumers = DurableConsumers(context, results, build_queue_stack)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from meshq.core.errors import Code, Problem
 from meshq.core.job_limits import JobLimit
-from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, is_trusted_in, parse_topic
+from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, is_trusted_in, parse_topic, topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import InstanceState
@@ -79,6 +79,11 @@ class InboundPolicy:
     def has_ready_instance(self) -> bool:
         instances = self._snapshot_source.snapshot.get_instances(self._service)
         return any(instance.majors and instance.state is InstanceState.READY for instance in instances)
+
+    def list_ready_topics(self) -> list[str]:
+        instances = self._snapshot_source.snapshot.get_instances(self._service)
+        ready = [instance for instance in instances if instance.state is InstanceState.READY]
+        return sorted({topic_name(self._service, major) for instance in ready for major in instance.majors})
 
     def get_purge_watermark(self, queue: str) -> int | None:
         """Return the mesh time of the latest purge of one of this service's queues, if there was one."""

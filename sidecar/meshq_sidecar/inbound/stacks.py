@@ -106,6 +106,28 @@ def build_stack(
     )
 
 
+def build_sorting_stack(context: InboundContext, jobs: JobTracker, limiter: JobLimiter, bodies: StoredBodies) -> Serve:
+    """Return the stack for a job that lacks a slot (see `held.sorter`).
+
+    It has the layers of `build_stack` that end a job without the app, so that only a job that may run takes a turn.
+    """
+    return stack(
+        bodies.delete_when_finished if bodies.is_enabled else None,
+        jobs.hold,
+        partial(consume, context.settlement, jobs.record_outcome),
+        partial(observe, context),
+        limiter.return_reservation,
+        jobs.watch,
+        partial(decide, context),
+        partial(authorize, context),
+        partial(wait_for_store, context),
+        limiter.check_sorted_record,
+        partial(drop_purged, context, jobs),
+        partial(check_deadline, context),
+        to=limiter.hold_for_slot,
+    )
+
+
 def _list_routing_layers(
     context: InboundContext, jobs: JobTracker, retries: OrderedRetries, source: QueueSource
 ) -> _Layers:

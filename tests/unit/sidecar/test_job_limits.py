@@ -264,6 +264,57 @@ async def test_woken_jobs_do_not_starve_another_tenant_when_slots_are_scarce(har
     assert (await shop.result(job_id)).status == 200
 
 
+@pytest.mark.parametrize(
+    ("limit", "seconds", "settings"),
+    [
+        ({}, 3, {"MESHQ_APP_CONCURRENCY": "2"}),
+        ({"concurrency": 50}, 6, {"MESHQ_APP_CONCURRENCY": "2", "MESHQ_APP_TIMEOUT": "1h"}),
+        ({}, 3, {}),
+    ],
+    ids=["only a label", "long jobs below their cap", "default settings"],
+)
+async def test_tenants_take_turns_at_the_slots(
+    harness: Harness, limit: dict[str, Any], seconds: int, settings: dict[str, str]
+) -> None:
+    shop, *workers = await start(harness, {"label": "tenant", **limit}, count=2, after=seconds, **settings)
+    await send(shop, 80, "a")
+    await send(shop, 3, "b")
+    await harness.until(lambda: len(list_requests(*workers)) >= 45)
+    assert [request.body for request in list_requests(*workers)[:45]].count(b"b") == 3
+
+
+async def test_turns_keep_the_slots_of_each_version_busy(harness: Harness) -> None:
+    shop, old = await start(harness, {"label": "tenant"}, after=60, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 6, "a")
+    new = await harness.start("ocr", "2.0.0", MESHQ_APP_CONCURRENCY="4")
+    new.app.respond_with(after=0.2)
+    for _ in range(150):
+        await shop.send("ocr@2")
+    await asyncio.sleep(150 * 0.2 / 4 + 0.5)
+    assert (len(old.app.requests), len(new.app.requests)) == (1, 150)
+
+
+async def test_jobs_that_lack_a_slot_show_that_and_keep_their_priority(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant"}, after=8, MESHQ_APP_CONCURRENCY="1")
+    job_ids = await send(shop, 12)
+    await asyncio.sleep(2)
+    urgent = await shop.send("ocr", headers={"Meshq-Priority": "high"})
+    assert "waiting for a free slot" in (await harness.cli("jobs", "show", job_ids[-1])).out
+    for job_id in job_ids[4:-1]:
+        await harness.cli("jobs", "cancel", job_id)
+    await asyncio.sleep(45)
+    assert [request.id for request in ocr.app.requests[3:]] == [urgent, job_ids[3], job_ids[-1]]
+
+
+async def test_label_without_a_cap_lets_new_jobs_start_during_a_redis_outage(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
+    with harness.faults.outage("redis"):
+        await asyncio.sleep(2)
+        await send(shop, 10, "a")
+        await asyncio.sleep(15)
+        assert len(ocr.app.requests) == 10
+
+
 async def test_reservation_of_a_lost_wake_expires_under_a_backlog(harness: Harness) -> None:
     shop, ocr = await start(harness, {"concurrency": 2}, after=2)
     allowances = find_allowances((JobLimit(concurrency=2),), b"/", "")
@@ -321,11 +372,19 @@ async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness:
     assert len(ocr.app.in_flight) == 1
 
 
-@pytest.mark.parametrize(("rate", "should_scale"), [("1/s", False), ("1000/s", True)])
+@pytest.mark.parametrize(
+    ("limit", "should_scale"),
+    [
+        ({"rate": "1/s"}, False),
+        ({"rate": "1000/s"}, True),
+        ({"label": "tenant", "rate": "1/s"}, False),
+        ({"label": "tenant"}, True),
+    ],
+)
 async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
-    harness: Harness, rate: str, should_scale: bool
+    harness: Harness, limit: dict[str, str], should_scale: bool
 ) -> None:
-    shop, _ = await start(harness, {"rate": rate}, after=0.5, MESHQ_APP_CONCURRENCY="1")
+    shop, _ = await start(harness, limit, after=0.5, MESHQ_APP_CONCURRENCY="1")
     await harness.control("GET /v1/scale")
     for _ in range(10):
         await send(shop, 12)
@@ -333,9 +392,10 @@ async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
 
     (row,) = (await harness.control("GET /v1/scale/ocr")).json()
     assert (max(decision["desired"] for decision in row["past"]) > 1) is should_scale
+    assert (row["desired"] > 3) is should_scale
 
 
-@pytest.mark.parametrize("limit", [{"label": "tenant"}, {"rate": "2/d"}, {"rate": "0/s"}, {"path": "a", "rate": "1/s"}])
+@pytest.mark.parametrize("limit", [{"path": "/a"}, {"rate": "2/d"}, {"rate": "0/s"}, {"path": "a", "rate": "1/s"}])
 async def test_invalid_limit_is_rejected(harness: Harness, limit: Any) -> None:
     response = await harness.control("PUT /v1/routes/ocr", json={"limits": [limit]})
     assert response.status == 400

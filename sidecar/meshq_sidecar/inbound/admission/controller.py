@@ -155,6 +155,8 @@ class Admission:
         self.memory = IntakeMemory(memory, self._update)
         self.result_memory = IntakeMemory(memory, self._update)
         """A separate share, so that results cannot block other messages during a store outage."""
+        self.sorting_memory = IntakeMemory(memory, self._update)
+        """The share of the jobs on their way to the held queue, which must move while the app is full."""
         self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency)
         self._outbound_call_count = 0

@@ -1,4 +1,4 @@
-"""Wakes each held job when its limits are free. One sidecar per service does this, whatever its app's state.
+"""Wakes each held job when its turn has come. One sidecar per service does this, whatever its app's state.
 
 To *wake* a job, the dispatcher reserves its allowances and returns it to its work queue. Only the instance that then
 takes the allowances starts the job, so a late, repeated or lost wake cannot break a limit, nor can two dispatchers.
@@ -7,14 +7,14 @@ takes the allowances starts the job, so a late, repeated or lost wake cannot bre
 import asyncio
 import logging
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from itertools import islice
 from secrets import token_hex
 
 from msgspec.structs import replace
 
-from meshq.core.job_limits import RECHECK_MS, AllowanceAction
+from meshq.core.job_limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction
 from meshq.core.job_updates import JobUpdate
 from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.topology import parse_queue_name
@@ -24,6 +24,8 @@ from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.held.lanes import Lane, Lanes, LimitedJob
 from meshq_sidecar.inbound.held.queue import HeldQueue, Move
+from meshq_sidecar.inbound.held.sorter import BacklogSorter
+from meshq_sidecar.inbound.message import Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -40,9 +42,9 @@ MAX_HOLD_SECONDS = 3600.0
 
 
 class JobDispatcher:
-    """One term as a service's dispatcher."""
+    """One term as a service's dispatcher. `hold` moves a job from its work queue to the held queue."""
 
-    def __init__(self, context: InboundContext, source: QueueSource) -> None:
+    def __init__(self, context: InboundContext, source: QueueSource, hold: Serve) -> None:
         self._context = context
         self._clock = context.clock
         self._service = context.identity.service
@@ -53,21 +55,34 @@ class JobDispatcher:
         self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
-        self._new_lane_event = asyncio.Event()
-        self._queue = HeldQueue(context, source, self.lanes, self._new_lane_event.set)
+        self._change_event = asyncio.Event()
+        self._queue = HeldQueue(context, source, self.lanes, self._change_event.set)
+        self.sorter = BacklogSorter(context, self._queue, hold, self._change_event.set)
 
     async def close(self) -> None:
-        await self._queue.close()
+        try:
+            await self._queue.close()
+        finally:
+            await self.sorter.close()
+
+    def count_runnable_jobs(self) -> dict[str, int]:
+        """Return the number of held jobs that lack only a slot, by topic."""
+        counts: Counter[str] = Counter()
+        for lane in self.lanes:
+            topic = self.sorter.find_backlogged_topic(lane.key.queue)
+            if topic is not None and self._turns.find_blocker(lane) is None:
+                counts[topic] += len(lane.jobs)
+        return counts
 
     # --- waking -------------------------------------------------------------------------------------------------------
 
     async def wake_jobs(self) -> None:
         """Run until cancelled."""
         while True:
-            self._new_lane_event.clear()
+            self._change_event.clear()
             self._queue.forget_lost_jobs()
             if not self.lanes.job_count:
-                await self._new_lane_event.wait()
+                await self._change_event.wait()
                 continue
             try:
                 await self._contend_earmarked()
@@ -78,7 +93,7 @@ class JobDispatcher:
                 await asyncio.sleep(MAX_POLL_SECONDS)
                 continue
             if not has_progressed:
-                await wait_for_event(self._new_lane_event, self._get_poll_seconds())
+                await wait_for_event(self._change_event, self._get_poll_seconds())
 
     def _get_poll_seconds(self) -> float:
         now = self._clock.monotonic()
@@ -100,6 +115,7 @@ class JobDispatcher:
             self.lanes.set_limits(self._context.policy.limits)
         may_be_blocked = self._turns.next_due_at < math.inf
         freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
+        self.sorter.follow_snapshot()
         # A reservation for a version without instances would keep the permit from the other versions.
         self._turns.start_pass(self._clock.monotonic(), freed, self._find_unserved_queues())
 
@@ -110,11 +126,17 @@ class JobDispatcher:
         """
         round_size = 1
         has_progressed = False
-        while not self._queue.is_busy and (lanes := self._turns.choose_lanes(round_size)):
+        while not self._queue.is_busy and (lanes := self._choose_lanes(round_size)):
             await asyncio.gather(*[self._give_turn(lane) for lane in lanes])
             round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
             has_progressed = True
         return has_progressed
+
+    def _choose_lanes(self, max_count: int) -> list[Lane]:
+        room_by_queue = self.sorter.get_room_by_queue()
+        full_queues = [queue for queue, room in room_by_queue.items() if not room]
+        rooms = [room for room in room_by_queue.values() if room]
+        return self._turns.choose_lanes(min([max_count, *rooms]), full_queues)
 
     async def _give_turn(self, lane: Lane) -> None:
         key = lane.key
@@ -130,6 +152,7 @@ class JobDispatcher:
         job = await self._find_next_job(lane)
         if job is not None:
             self._last_wake_at = self._clock.monotonic()
+            self.sorter.record_wake(job.queue)
             self._queue.move(job, Move(job.queue, reservation=reservation, priority=self._choose_priority(lane)))
         elif key.allowances:
             await self._context.store.use_allowances(
@@ -137,7 +160,9 @@ class JobDispatcher:
             )
 
     def _choose_priority(self, lane: Lane) -> int | None:
-        """Let a job with a reserved permit overtake a backlog, unless woken jobs could take all slots from new ones."""
+        """Let a woken job overtake a backlog, unless woken jobs could take all slots from new ones."""
+        if self.sorter.is_sorting(lane.key.queue):  # new jobs get their own turns
+            return PRIORITIES[b"high"]
         if lane.key.tightest_concurrency is None:
             return None
         slot_count = self._count_slots(lane.key.queue) or 0
@@ -154,7 +179,9 @@ class JobDispatcher:
         """Return the lane's first job that is neither cancelled nor expired, so that those use no turn."""
         count = 1
         while jobs := lane.jobs[:count]:
-            await self._rewrite_records(jobs)
+            # A wasted turn at a slot leaves nothing idle, whereas a Redis request per job would slow a backlog down.
+            if lane.key.allowances:
+                await self._rewrite_records(jobs)
             for job in jobs:
                 if job.lane is not None:
                     return job
@@ -194,15 +221,22 @@ class JobDispatcher:
             for job in jobs:
                 self._queue.move(job, Move(queue))
 
+    def _describe_wait(self, lane: Lane) -> str:
+        blocker = self._turns.find_blocker(lane)
+        if blocker is not None:
+            return blocker.description
+        if not lane.key.allowances or self.sorter.find_backlogged_topic(lane.key.queue):
+            return SLOT_DESCRIPTION
+        return lane.key.allowances[0].description
+
     async def _rewrite_records(self, jobs: list[LimitedJob]) -> None:
         """Restore the records that Redis may have lost. Return cancelled and expired jobs for an instance to settle."""
         updates_by_caller: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
         for job in jobs:
             if job.deadline_ms is not None and job.deadline_ms <= self._clock.mesh_ms():
                 self._queue.move(job, Move(job.queue))
-            elif job.lane is not None and job.lane.key.allowances and job.deferral is not None:
-                blocker = self._turns.find_blocker(job.lane) or job.lane.key.allowances[0]
-                updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=blocker.description)
+            elif job.lane is not None and job.deferral is not None:
+                updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=self._describe_wait(job.lane))
         for caller, updates in updates_by_caller.items():
             cancelled = await self._context.store.update_jobs(self._service, caller, updates)
             for job in jobs:

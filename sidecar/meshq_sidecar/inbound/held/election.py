@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 from meshq.core.names import topic_name
@@ -11,6 +12,7 @@ from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.held.dispatcher import JobDispatcher
+from meshq_sidecar.inbound.message import Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -24,7 +26,7 @@ RESIGN_TIMEOUT_SECONDS = 0.5
 class DispatcherElection:
     """Idle until the service has limits, or a held queue that earlier limits have left."""
 
-    def __init__(self, context: InboundContext) -> None:
+    def __init__(self, context: InboundContext, build_sorting_stack: Callable[[], Serve]) -> None:
         identity = context.identity
         self._context = context
         self.queue = topology.held_queue(identity.service)
@@ -32,6 +34,12 @@ class DispatcherElection:
         self._is_queue_declared = False
         self._declare_lock = asyncio.Lock()
         self._policy_event = asyncio.Event()
+        self._build_sorting_stack = build_sorting_stack
+        self._dispatcher: JobDispatcher | None = None
+
+    def count_runnable_jobs(self) -> dict[str, int]:
+        """Return the number of jobs that this sidecar holds and that lack only a slot, by topic."""
+        return {} if self._dispatcher is None else self._dispatcher.count_runnable_jobs()
 
     def on_policy_change(self) -> None:
         self._policy_event.set()
@@ -76,12 +84,14 @@ class DispatcherElection:
 
     async def _serve_term(self) -> None:
         logger.info("dispatching the jobs that wait for their limits")
-        dispatcher = JobDispatcher(self._context, self._source)
+        dispatcher = JobDispatcher(self._context, self._source, self._build_sorting_stack())
+        self._dispatcher = dispatcher
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [
                     group.create_task(dispatcher.wake_jobs(), name="wake held jobs"),
                     group.create_task(dispatcher.sweep_jobs(), name="sweep held jobs"),
+                    group.create_task(dispatcher.sorter.run(), name="sort the work queues"),
                 ]
                 await self._keep_lease()
                 for task in tasks:
@@ -89,6 +99,7 @@ class DispatcherElection:
         except Exception:
             logger.exception("the dispatcher has failed; returning its jobs to the held queue")
         finally:
+            self._dispatcher = None
             await dispatcher.close()
             with suppress(StoreUnavailableError):
                 await run_with_timeout(self._acquire_lease(seconds=0.001), RESIGN_TIMEOUT_SECONDS)

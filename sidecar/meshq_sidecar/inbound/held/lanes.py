@@ -40,6 +40,8 @@ class LimitedJob:
     """The work queue to which the job returns."""
     path: bytes
     labels: str
+    is_exempt: bool
+    """Whether it waits only for a slot, whatever the limits: a mirrored job."""
     depth: int
     rank: Rank
     deadline_ms: int | None
@@ -55,7 +57,7 @@ class LaneKey(NamedTuple):
     depth: int
     """A child must not wait behind a job that is not deep enough to borrow its parent's permit."""
     tenant: tuple[str, ...]
-    """The values of all labels that the limits name, so that they also take turns at a limit without a label."""
+    """The values of all labels that the limits name, so that they also take turns at slots and unlabelled limits."""
     queue: str
 
     @property
@@ -111,8 +113,9 @@ class Lanes:
 
     def add(self, job: LimitedJob) -> Lane:
         values = split_labels(job.labels)
+        limits = () if job.is_exempt else self.limits
         key = LaneKey(
-            allowances=tuple(find_allowances(self.limits, job.path, job.labels)),
+            allowances=tuple(find_allowances(limits, job.path, job.labels)),
             depth=job.depth,
             tenant=tuple([values.get(limit.label, "") for limit in self.limits]),
             queue=job.queue,

@@ -5,7 +5,7 @@ broker delivers exactly that message again. A message is acknowledged only after
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
@@ -24,7 +24,7 @@ from meshq.interfaces import Delivery, StoreUnavailableError
 from meshq.messaging.jobs import build_deferral
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.decode import DecodedRequest, decode_or_settle
+from meshq_sidecar.inbound.decode import DecodedRequest, build_message, decode_or_settle
 from meshq_sidecar.inbound.held.lanes import Lanes, LimitedJob, Rank
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Message
@@ -70,6 +70,8 @@ class HeldQueue:
         self._pending_moves: deque[tuple[LimitedJob, Move]] = deque()
         self._fetches: dict[bytes, asyncio.Future[Message]] = {}
         """By `LimitedJob.digest`."""
+        self.wakes_in_transit: Counter[str] = Counter()
+        """By work queue, the woken jobs that the broker has not confirmed there yet."""
         self._moving_count = 0
         self._moving_bytes = 0
         self._is_closed = False
@@ -98,6 +100,7 @@ class HeldQueue:
         self._lanes.discard(job)
         pending = self._pending_wakes if move.reservation else self._pending_moves
         pending.append((job, move))
+        self._count_in_transit(move, change=1)
         self._start_fetches()
 
     @property
@@ -155,16 +158,7 @@ class HeldQueue:
             error = DecodeError(f"unexpected message from user {delivery.user_id!r} among the held jobs")
             context.settlement.dead_letter_undecodable(delivery, self._source, error)
             return None
-        sender = context.identify_sender(delivery, request.caller, request.verified_caller)
-        return Message(
-            request=request,
-            selector=selector,
-            sender=sender,
-            source=self._source,
-            lease=Lease(delivery, request.attempt_key),
-            received_at=context.clock.monotonic(),
-            reply_to=sender.authorize_reply_to(delivery.reply_to),
-        )
+        return build_message(context, self._source, Lease(delivery, request.attempt_key), request, selector)
 
     def _has_own_work_queue(self, request: Request) -> bool:
         held = request.durable.held if request.is_durable else None
@@ -185,6 +179,7 @@ class HeldQueue:
             queue=held.queue,
             path=request.target.partition(b"?")[0][:MAX_INDEXED_PATH_BYTES],
             labels=options.labels,
+            is_exempt=not request.is_job,
             depth=get_depth(request),
             rank=Rank(-(held.priority or NORMAL_PRIORITY), options.accepted_ms, next(self._arrivals)),
             deadline_ms=request.deadline_ms,
@@ -215,6 +210,12 @@ class HeldQueue:
                 self._moving_count += 1
                 self._moving_bytes += job.size_bytes
                 self._tasks.start(self._fetch_and_republish(job, move), "move a held job")
+            else:
+                self._count_in_transit(move, change=-1)
+
+    def _count_in_transit(self, move: Move, *, change: int) -> None:
+        if move.reservation:
+            self.wakes_in_transit[move.queue] += change
 
     async def _fetch_and_republish(self, job: LimitedJob, move: Move) -> None:
         try:
@@ -222,6 +223,7 @@ class HeldQueue:
             if message is not None:
                 await self._republish(message, move)
         finally:
+            self._count_in_transit(move, change=-1)
             self._moving_count -= 1
             self._moving_bytes -= job.size_bytes
             self._start_fetches()

@@ -150,9 +150,10 @@ class Turns(Generic[LaneT]):
             _, _, line = heappop(self._timers)
             self._restore_candidates(line)
 
-    def choose_lanes(self, max_count: int) -> list[LaneT]:
+    def choose_lanes(self, max_count: int, full_queues: Collection[str] = ()) -> list[LaneT]:
         """Return the next lanes of this pass. A lane is returned again until `block` or `end_turn` is called for it."""
-        groups = [group for group in self._candidates if group.queue not in self._unserved_queues]
+        closed_queues = {*self._unserved_queues, *full_queues}
+        groups = [group for group in self._candidates if group.queue not in closed_queues]
         entries = [entry for group in groups for entry in self._choose_in_group(group, max_count)]
         entries.sort(key=attrgetter("ticket"))
         return [entry.lane for entry in entries[:max_count]]

@@ -18,7 +18,15 @@ from secrets import token_hex
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
-from meshq.core.job_limits import PERMIT_LEASE_MS, Allowance, AllowanceAction, Refusal, find_allowances, get_depth
+from meshq.core.job_limits import (
+    PERMIT_LEASE_MS,
+    SLOT_DESCRIPTION,
+    Allowance,
+    AllowanceAction,
+    Refusal,
+    find_allowances,
+    get_depth,
+)
 from meshq.core.protocol.message import Held
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
@@ -46,7 +54,7 @@ class _Permit:
 
 
 class JobLimiter:
-    """The layers `return_reservation`, `check_record` and `enforce`."""
+    """The layers `return_reservation`, `check_record` and `enforce`, and those for a job that lacks a slot."""
 
     def __init__(self, context: InboundContext, jobs: JobTracker, dispatcher: DispatcherElection) -> None:
         self._context = context
@@ -70,7 +78,7 @@ class JobLimiter:
             self._unused_reservations.discard(message.lease)
         decision = attempt.decision
         is_passed_on = isinstance(decision, Requeue) or (isinstance(decision, Forward) and not decision.delay_seconds)
-        if is_unused and not is_passed_on:
+        if is_unused and (attempt.waits_for or not is_passed_on):
             self._write_in_background(self._build_permit(message, AllowanceAction.UNRESERVE))
         return attempt
 
@@ -83,6 +91,15 @@ class JobLimiter:
 
     async def _run_unless_turned_away(self, inner: Serve, message: Message) -> Attempt:
         return await self._jobs.try_turn_away(_end_wake(message)) or await inner(message)
+
+    async def check_sorted_record(self, inner: Serve, message: Message) -> Attempt:
+        """Like `check_record`, for the sorter, in which no job may wait."""
+        attempt = await self._run_unless_turned_away(inner, message)
+        attempt.retries_in_place = False
+        return attempt
+
+    async def hold_for_slot(self, message: Message) -> Attempt:
+        return self._move_to_held_queue(message, SLOT_DESCRIPTION, is_throttled=False)
 
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         request = message.request
@@ -133,14 +150,18 @@ class JobLimiter:
     async def _hold(self, message: Message, reason: str) -> Attempt:
         """Move a job to the held queue. An ordered job polls instead, because it must not leave its queue."""
         request = message.request
-        delivery = message.lease.delivery
         if not message.source.ordered and not await self._dispatcher.try_declare_queue():
             return await self._back_off(message, reason)
         if message.source.ordered:
             return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True), waits_for=reason)
+        return self._move_to_held_queue(message, reason, is_throttled=True)
+
+    def _move_to_held_queue(self, message: Message, reason: str, *, is_throttled: bool) -> Attempt:
+        request = message.request
+        delivery = message.lease.delivery
         earlier = request.durable.held
         held = Held(queue=delivery.queue, priority=delivery.priority if earlier is None else earlier.priority)
-        forward = Forward(self._dispatcher.queue, is_throttled=True)
+        forward = Forward(self._dispatcher.queue, is_throttled=is_throttled)
         return Attempt(request.with_delivery(held=held), forward, waits_for=reason)
 
     async def _back_off(self, message: Message, reason: str) -> Attempt:
