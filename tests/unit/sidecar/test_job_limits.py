@@ -295,15 +295,15 @@ async def test_turns_keep_the_slots_of_each_version_busy(harness: Harness) -> No
 
 
 async def test_jobs_that_lack_a_slot_show_that_and_keep_their_priority(harness: Harness) -> None:
-    shop, ocr = await start(harness, {"label": "tenant"}, after=8, MESHQ_APP_CONCURRENCY="1")
+    shop, ocr = await start(harness, {"label": "tenant"}, after=3, MESHQ_APP_CONCURRENCY="1")
     job_ids = await send(shop, 12)
     await asyncio.sleep(2)
     urgent = await shop.send("ocr", headers={"Meshq-Priority": "high"})
     assert "waiting for a free slot" in (await harness.cli("jobs", "show", job_ids[-1])).out
-    for job_id in job_ids[4:-1]:
-        await harness.cli("jobs", "cancel", job_id)
-    await asyncio.sleep(45)
-    assert [request.id for request in ocr.app.requests[3:]] == [urgent, job_ids[3], job_ids[-1]]
+    await harness.until(lambda: len(ocr.app.requests) == 13)
+    started = [request.id for request in ocr.app.requests]
+    assert started.index(urgent) < 9
+    assert started[:5] == job_ids[:5]
 
 
 async def test_label_without_a_cap_lets_new_jobs_start_during_a_redis_outage(harness: Harness) -> None:
@@ -386,13 +386,13 @@ async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
 ) -> None:
     shop, _ = await start(harness, limit, after=0.5, MESHQ_APP_CONCURRENCY="1")
     await harness.control("GET /v1/scale")
-    for _ in range(10):
-        await send(shop, 12)
+    for _ in range(15):
+        await send(shop, 10)
         await asyncio.sleep(2)
 
     (row,) = (await harness.control("GET /v1/scale/ocr")).json()
     assert (max(decision["desired"] for decision in row["past"]) > 1) is should_scale
-    assert (row["desired"] > 3) is should_scale
+    assert (row["ready"] > 20) is should_scale
 
 
 @pytest.mark.parametrize("limit", [{"path": "/a"}, {"rate": "2/d"}, {"rate": "0/s"}, {"path": "a", "rate": "1/s"}])

@@ -14,7 +14,7 @@ from secrets import token_hex
 
 from msgspec.structs import replace
 
-from meshq.core.job_limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction
+from meshq.core.job_limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
 from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.topology import parse_queue_name
@@ -55,6 +55,7 @@ class JobDispatcher:
         self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
+        self._turns_in_last_pass = 1
         self._change_event = asyncio.Event()
         self._queue = HeldQueue(context, source, self.lanes, self._change_event.set)
         self.sorter = BacklogSorter(context, self._queue, hold, self._change_event.set)
@@ -120,17 +121,24 @@ class JobDispatcher:
         self._turns.start_pass(self._clock.monotonic(), freed, self._find_unserved_queues())
 
     async def _give_turns(self) -> bool:
-        """Try to wake one job of each lane that is not blocked. Return whether there was such a lane.
+        """Give a turn to each lane that is not blocked. Return whether there was such a lane.
 
         The rounds start small, because one refusal by a shared limit answers for all lanes.
         """
         round_size = 1
-        has_progressed = False
+        turn_count = 0
         while not self._queue.is_busy and (lanes := self._choose_lanes(round_size)):
-            await asyncio.gather(*[self._give_turn(lane) for lane in lanes])
+            lane_count = max(len(lanes), self._turns_in_last_pass)
+            await asyncio.gather(*[self._give_turn(lane, self._size_turn(lane, lane_count)) for lane in lanes])
             round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
-            has_progressed = True
-        return has_progressed
+            turn_count += len(lanes)
+        self._turns_in_last_pass = turn_count or self._turns_in_last_pass
+        return turn_count > 0
+
+    def _size_turn(self, lane: Lane, lane_count: int) -> int:
+        """Return how many jobs a turn wakes: one, or more if the queue's window has as much room for every lane."""
+        room = self.sorter.get_room_by_queue().get(lane.key.queue, 0)
+        return max(1, min(lane.turn_size, len(lane.jobs), room // lane_count))
 
     def _choose_lanes(self, max_count: int) -> list[Lane]:
         room_by_queue = self.sorter.get_room_by_queue()
@@ -138,26 +146,29 @@ class JobDispatcher:
         rooms = [room for room in room_by_queue.values() if room]
         return self._turns.choose_lanes(min([max_count, *rooms]), full_queues)
 
-    async def _give_turn(self, lane: Lane) -> None:
-        key = lane.key
-        reservation = token_hex(4)
-        if key.allowances:
-            refusal = await self._context.store.use_allowances(
-                self._service, AllowanceAction.RESERVE, key.allowances, depth=key.depth, reservation=reservation
-            )
-            if refusal is not None:
-                self._turns.block(lane, refusal.allowance, until=self._clock.monotonic() + refusal.wait_ms / 1000)
-                return
-        self._turns.end_turn(lane)
-        job = await self._find_next_job(lane)
-        if job is not None:
+    async def _give_turn(self, lane: Lane, size: int) -> None:
+        tokens = [token_hex(4) for _ in range(size)]
+        refusals = await asyncio.gather(*[self._use(lane, AllowanceAction.RESERVE, token) for token in tokens])
+        reservations = [token for token, refusal in zip(tokens, refusals, strict=True) if refusal is None]
+        lane.turn_size = 2 * size
+        if reservations:
+            self._turns.end_turn(lane)
+        if (refusal := refusals[-1]) is not None:
+            lane.turn_size = 1
+            self._turns.block(lane, refusal.allowance, until=self._clock.monotonic() + refusal.wait_ms / 1000)
+        for job in await self._find_next_jobs(lane, len(reservations)):
             self._last_wake_at = self._clock.monotonic()
             self.sorter.record_wake(job.queue)
-            self._queue.move(job, Move(job.queue, reservation=reservation, priority=self._choose_priority(lane)))
-        elif key.allowances:
-            await self._context.store.use_allowances(
-                self._service, AllowanceAction.UNRESERVE, key.allowances, reservation=reservation
-            )
+            self._queue.move(job, Move(job.queue, reservation=reservations.pop(), priority=self._choose_priority(lane)))
+        await asyncio.gather(*[self._use(lane, AllowanceAction.UNRESERVE, token) for token in reservations])
+
+    async def _use(self, lane: Lane, action: AllowanceAction, reservation: str) -> Refusal | None:
+        key = lane.key
+        if not key.allowances:
+            return None
+        return await self._context.store.use_allowances(
+            self._service, action, key.allowances, depth=key.depth, reservation=reservation
+        )
 
     def _choose_priority(self, lane: Lane) -> int | None:
         """Let a woken job overtake a backlog, unless woken jobs could take all slots from new ones."""
@@ -175,18 +186,15 @@ class JobDispatcher:
     def _find_unserved_queues(self) -> set[str]:
         return {queue for queue in self.lanes.list_queues() if self._count_slots(queue) == 0}
 
-    async def _find_next_job(self, lane: Lane) -> LimitedJob | None:
-        """Return the lane's first job that is neither cancelled nor expired, so that those use no turn."""
-        count = 1
+    async def _find_next_jobs(self, lane: Lane, max_count: int) -> list[LimitedJob]:
+        """Return the lane's first jobs that are neither cancelled nor expired, so that those use no turn."""
+        count = min(MAX_UPDATES_PER_WRITE, max_count)
         while jobs := lane.jobs[:count]:
-            # A wasted turn at a slot leaves nothing idle, whereas a Redis request per job would slow a backlog down.
-            if lane.key.allowances:
-                await self._rewrite_records(jobs)
-            for job in jobs:
-                if job.lane is not None:
-                    return job
+            await self._rewrite_records(jobs)
+            if remaining := [job for job in jobs if job.lane is not None]:
+                return remaining[:max_count]
             count = min(MAX_UPDATES_PER_WRITE, 2 * count)
-        return None
+        return []
 
     # --- upkeep -------------------------------------------------------------------------------------------------------
 

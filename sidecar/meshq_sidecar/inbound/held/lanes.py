@@ -72,6 +72,8 @@ class Lane:
 
     key: LaneKey
     jobs: list[LimitedJob] = field(default_factory=list)
+    turn_size: int = 1
+    """How many jobs its next turn may wake. It doubles until a refusal, so that Redis's latency bounds no backlog."""
 
 
 class Lanes:

@@ -47,12 +47,14 @@ class _Batch:
     kept_count: int = 0
     """The woken jobs that stay in the work queue."""
     held_count: int = 0
+    is_republishing: bool = False
+    """Set once a job returns to the end of the queue. The later ones follow it, which keeps their order."""
     complete_event: asyncio.Event = field(default_factory=asyncio.Event)
     unsubscribed_event: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class BacklogSorter:
-    """Sorts the work queues that have a ready instance.
+    """Sorts the work queues that have a ready instance. Each side of a traffic split has its own queue and turns.
 
     Args:
         context: The sidecar's inbound side.
@@ -89,9 +91,12 @@ class BacklogSorter:
         previous = self._queues
         self._queues = {}
         for topic in topics:
-            name = topology.work_queue(topic)
-            window = WakeWindow(self._clock.monotonic())
-            self._queues[name] = previous.get(name) or _WorkQueue(QueueSource(name, topic), window)
+            main_queue = topology.work_queue(topic)
+            split_queues = topology.split_queues(main_queue) if self._context.peers.split else ()
+            sources = [QueueSource(name, topic, forwarded_from_queue=main_queue) for name in split_queues]
+            for source in (QueueSource(main_queue, topic), *sources):
+                window = WakeWindow(self._clock.monotonic())
+                self._queues[source.queue] = previous.get(source.queue) or _WorkQueue(source, window)
 
     def is_sorting(self, queue: str) -> bool:
         return queue in self._queues
@@ -128,7 +133,7 @@ class BacklogSorter:
         arrived_count = window.wake_count - self._held_queue.wakes_in_transit[queue.source.queue]
         # An unknown depth counts as 0, because idle slots would be worse than a wrong order.
         ready_count = sum(stats.ready or 0 for stats in await self._context.broker.stats([queue.source.queue]))
-        self._update_window(window, min_taken_count=arrived_count - ready_count)
+        self._update_window(window, arrived_count=arrived_count, ready_count=ready_count)
         if self._clock.monotonic() >= queue.sort_at:
             queue.sort_at = self._clock.monotonic() + SORT_INTERVAL_SECONDS
             queue.has_backlog = ready_count > 0
@@ -138,9 +143,9 @@ class BacklogSorter:
             return seconds
         return min(seconds, WINDOW_SECONDS / 4) if ready_count else 0.0
 
-    def _update_window(self, window: WakeWindow, *, min_taken_count: int) -> None:
+    def _update_window(self, window: WakeWindow, *, arrived_count: int, ready_count: int) -> None:
         was_full = not window.room
-        window.update(self._clock.monotonic(), min_taken_count=min_taken_count)
+        window.update(self._clock.monotonic(), arrived_count=arrived_count, ready_count=ready_count)
         if was_full and window.room:
             self._on_room()
 
@@ -164,7 +169,7 @@ class BacklogSorter:
             batch.unsubscribed_event.set()
         await self._tasks.join()
         if batch.held_count:  # otherwise it may have ended before the last woken job
-            self._update_window(queue.window, min_taken_count=arrived_count - batch.kept_count)
+            self._update_window(queue.window, arrived_count=arrived_count, ready_count=batch.kept_count)
         if batch.held_count and batch.received_count < ready_count:
             queue.sort_at = self._clock.monotonic()
 
@@ -173,10 +178,9 @@ class BacklogSorter:
             delivery.requeue()
             return
         context = self._context
+        delivery.queue = source.forwarded_from_queue or delivery.queue
         has_memory = self._memory.try_reserve(delivery)
         batch.received_count += 1
-        if batch.received_count >= batch.size or not has_memory:
-            batch.complete_event.set()
         decoded = decode_or_settle(context, source, delivery, can_accept=has_memory)
         if not isinstance(decoded, DecodedRequest):
             return
@@ -184,12 +188,15 @@ class BacklogSorter:
         lease = Lease(delivery, request.attempt_key, settled=self._settled)
         message = build_message(context, source, lease, request, decoded.selector)
         held = request.durable.held
-        is_kept = held is not None and held.reservation != "" and batch.kept_count < batch.max_kept_count
+        is_woken = held is not None and held.reservation != "" and held.queue == source.queue
+        is_kept = is_woken and batch.kept_count < batch.max_kept_count
         if is_kept:
             batch.kept_count += 1
         elif has_memory:
             batch.held_count += 1
         self._tasks.start(self._settle(message, batch, must_return=is_kept or not has_memory), "sort a job")
+        if batch.received_count >= batch.size or not has_memory:
+            batch.complete_event.set()
 
     async def _settle(self, message: Message, batch: _Batch, *, must_return: bool) -> None:
         settlement = self._context.settlement
@@ -198,8 +205,11 @@ class BacklogSorter:
             await batch.unsubscribed_event.wait()  # or the broker would replace each settled message
             if not must_return:
                 await self._hold(message)
-            elif not settlement.try_requeue(message):
-                await settlement.republish(message, message.request, priority=delivery.priority)
+            elif batch.is_republishing or not settlement.try_requeue(message):
+                batch.is_republishing = True
+                await settlement.republish(
+                    message, message.request, queue=message.source.queue, priority=delivery.priority
+                )
                 delivery.ack()
         except asyncio.CancelledError:
             delivery.requeue()

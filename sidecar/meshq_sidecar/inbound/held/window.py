@@ -7,35 +7,38 @@ MIN_WINDOW = 2
 MAX_WINDOW = 256
 """Bounds the jobs that the sorter has to read past. One dispatcher wakes no more than this in `WINDOW_SECONDS`."""
 WINDOW_SECONDS = 0.5
-"""More would delay a new tenant, and less would not cover a job's trip from the held queue on a busy broker."""
+"""More would delay a new tenant, and less would not cover the jitter of a busy dispatcher."""
 
 
 class WakeWindow:
-    """Allows about as many waiting jobs as the instances have taken in the last `WINDOW_SECONDS`.
+    """Allows the jobs on their way to the queue, and about `WINDOW_SECONDS` of work in it.
 
-    As in TCP's slow start, it doubles with each round trip while the instances take every job.
+    As in TCP's slow start, each job that an instance takes enlarges the window by one. Only the part that is unused or
+    waits in the queue decays, so a slow trip from the held queue does not leave slots idle.
     """
 
     def __init__(self, now: float) -> None:
         self.wake_count = 0
         self._taken_count = 0
         """How many of those wakes are known to have left the work queue."""
-        self._recently_taken = 0.0
-        """The same count with exponential decay."""
+        self._growth = 0.0
+        """The size beyond `MIN_WINDOW`."""
         self._updated_at = now
 
     @property
     def size(self) -> int:
-        return min(MAX_WINDOW, MIN_WINDOW + int(self._recently_taken))
+        return MIN_WINDOW + int(self._growth)
 
     @property
     def room(self) -> int:
         waiting_count = self.wake_count - self._taken_count
         return max(0, self.size - waiting_count)
 
-    def update(self, now: float, *, min_taken_count: int) -> None:
-        newly_taken = max(0, min_taken_count - self._taken_count)
-        decay = math.exp((self._updated_at - now) / WINDOW_SECONDS)
+    def update(self, now: float, *, arrived_count: int, ready_count: int) -> None:
+        """Record that at most `ready_count` of the first `arrived_count` wakes are still in the queue."""
+        newly_taken = max(0, arrived_count - ready_count - self._taken_count)
+        spare = min(self._growth, self.room + ready_count)
+        decay = spare * (1 - math.exp((self._updated_at - now) / WINDOW_SECONDS))
         self._taken_count += newly_taken
-        self._recently_taken = self._recently_taken * decay + newly_taken
+        self._growth = min(MAX_WINDOW - MIN_WINDOW, self._growth - decay + newly_taken)
         self._updated_at = now

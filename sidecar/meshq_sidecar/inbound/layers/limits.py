@@ -99,7 +99,7 @@ class JobLimiter:
         return attempt
 
     async def hold_for_slot(self, message: Message) -> Attempt:
-        return self._move_to_held_queue(message, SLOT_DESCRIPTION, is_throttled=False)
+        return self._move_to_held_queue(message, message.source.queue, SLOT_DESCRIPTION, is_throttled=False)
 
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         request = message.request
@@ -154,13 +154,13 @@ class JobLimiter:
             return await self._back_off(message, reason)
         if message.source.ordered:
             return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True), waits_for=reason)
-        return self._move_to_held_queue(message, reason, is_throttled=True)
+        return self._move_to_held_queue(message, message.lease.delivery.queue, reason, is_throttled=True)
 
-    def _move_to_held_queue(self, message: Message, reason: str, *, is_throttled: bool) -> Attempt:
+    def _move_to_held_queue(self, message: Message, work_queue: str, reason: str, *, is_throttled: bool) -> Attempt:
         request = message.request
         delivery = message.lease.delivery
         earlier = request.durable.held
-        held = Held(queue=delivery.queue, priority=delivery.priority if earlier is None else earlier.priority)
+        held = Held(queue=work_queue, priority=delivery.priority if earlier is None else earlier.priority)
         forward = Forward(self._dispatcher.queue, is_throttled=is_throttled)
         return Attempt(request.with_delivery(held=held), forward, waits_for=reason)
 
