@@ -56,6 +56,8 @@ ROUNDING_SECONDS = 0.01
 RATE_WINDOW_SECONDS = 5
 MAX_JOB_WAIT_SECONDS = 15
 """How long a job or an event may wait beside a free slot."""
+TURN_SECONDS = 2
+"""How long a job may take to join its tenant's line."""
 MAX_CALL_WAIT_SECONDS = 5
 MAX_NOTIFICATION_SECONDS = 1
 MAX_ACTIVATION_SECONDS = 30
@@ -552,6 +554,32 @@ def backlog_adds_replicas(history: History) -> Iterator[Finding]:
 
 
 # --- 6. Failures stay where they are ----------------------------------------------------------------------------------
+
+
+@invariant(6)
+def tenants_take_turns(history: History) -> Iterator[Finding]:
+    """While a job lacks only a slot, its instance starts few jobs of any other tenant before one of its own starts."""
+    scenario = history.scenario
+    if not scenario.has("tenant-backlog", "tenant-concurrency", "tenant-rate"):
+        return
+    # The jobs that have had their turn: those that the instance has prefetched, and those in the work queue.
+    max_count = 2 * (DEFAULT_SLOTS if scenario.has("defaults") else SLOTS)
+    starts = [each for each in history.attempts if each.message.kind == "job" and not each.message.ordering_key]
+    for wait in analysis.list_waits(history):
+        job = wait.message
+        attempt = next((each for each in starts if each.message is job and each.started_at == wait.ended_at), None)
+        if attempt is None or job.version:
+            continue
+        earlier = [each for each in starts if wait.due_at + TURN_SECONDS < each.started_at < wait.ended_at]
+        last_turn_at = max((each.started_at for each in earlier if each.message.tenant == job.tenant), default=0.0)
+        ahead = [each for each in earlier if each.started_at > last_turn_at and each.replica is attempt.replica]
+        if len(ahead) <= max_count:  # tested first, because the next step is slow
+            continue
+        startable = {int(at) for at in analysis.list_startable_seconds(history, wait)}
+        counts = Counter(each.message.tenant for each in ahead if int(each.started_at) in startable)
+        for tenant, count in counts.items():
+            if count > max_count:
+                yield Finding(wait.ended_at, f"waited for its turn behind {count} jobs of tenant {tenant}", job, wait)
 
 
 @invariant(6)

@@ -99,6 +99,12 @@ PLANTED_BUGS = {
         f"{INBOUND}.layers.limits.JobLimiter.enforce",
         _skip_layer,
     ),
+    "backlog is not sorted": PlantedBug(
+        invariants.tenants_take_turns,
+        Scenario.parse(seed=0, options="tenant-backlog"),
+        f"{INBOUND}.held.sorter.BacklogSorter._sort",
+        _skip,
+    ),
     "jobs run one at a time": PlantedBug(
         invariants.free_capacity_is_used,
         Scenario.parse(seed=0, options="jobs,slow"),

@@ -40,7 +40,7 @@ PROBABILITIES = {
     **dict.fromkeys(FEATURES, 0.3),
     **dict.fromkeys(ACTIONS, 0.15),
     **dict.fromkeys(("tenant-concurrency", "tenant-rate", "shared-rate"), 0.15),
-    **dict.fromkeys(("node-drain", "node-loss"), 0.1),
+    **dict.fromkeys(("node-drain", "node-loss", "tenant-backlog"), 0.1),
     "jobs": 0.85,
     "calls": 0.5,
     "defaults": 0.5,
@@ -66,6 +66,7 @@ PREREQUISITES = {
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
     "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},
+    "tenant-backlog": {"label": "tenant"},
     "shared-rate": {"rate": f"{SHARED_RATE}/s"},
 }
 IDLE_GAUGES = (

@@ -22,6 +22,7 @@ SCENARIOS = [
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
     Scenario.parse(seed=28, options="ingress,jobs,serial,rollout,broker-outage,redis-outage"),
     Scenario.parse(seed=0, options="node-loss"),
+    Scenario.parse(seed=1, options="tenant-backlog,autoscaler,rollout"),
     Scenario.parse(seed=3, options="jobs,slow,cancel,node-drain"),
     Scenario.parse(
         seed=910003, options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency"

@@ -12,6 +12,7 @@ MESSAGES_PER_KIND = 40
 MEAN_BURST_SIZE = 6
 PROBE_SECONDS = 15.0
 LONG_WORK_SECONDS = 130
+BACKLOG_JOBS_PER_SLOT = 20
 BURST_CALLS = 8
 MAX_ENDPOINT_LAG_SECONDS = 2.0
 DIRECT_REQUESTS = 60
@@ -21,6 +22,7 @@ async def run_workload(cluster: Cluster) -> None:
     """Return when every message has been sent and answered."""
     clients = {
         "jobs": lambda: _send_durable(cluster, "job"),
+        "tenant-backlog": lambda: _send_backlog(cluster),
         "events": lambda: _send_durable(cluster, "event"),
         "calls": lambda: _make_calls(cluster, "call"),
         "grpc": lambda: _make_calls(cluster, "grpc"),
@@ -124,6 +126,13 @@ async def _await_result(cluster: Cluster, job: Message) -> None:
     with suppress(ConnectionError):
         await senders[-1].pod.api(f"GET /v1/jobs/{job.id}/result", headers={"Prefer": "wait=60"})
         job.awaited = (sent_at, cluster.history.now)
+
+
+async def _send_backlog(cluster: Cluster) -> None:
+    await asyncio.sleep(cluster.scenario.get_random("backlog").uniform(0, LOAD_SECONDS / 2))
+    for number in range(BACKLOG_JOBS_PER_SLOT * cluster.scenario.job_slots):
+        await send(cluster, Message(name=f"bulk{number}", kind="job", seconds=3, tenant="large"))
+    await send(cluster, Message(name="latecomer", kind="job", seconds=3, tenant="small"))
 
 
 async def _resubmit_or_cancel(cluster: Cluster, job: Message) -> None:
