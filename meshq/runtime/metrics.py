@@ -63,7 +63,7 @@ EVENT_COUNTERS = {
     ),
     "forged_call": ("forged_calls", "Calls dropped because they reached this instance's own queue as replies"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
-    "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
+    "redelivered": ("redelivered", "Messages redelivered after a consumer was lost or had returned them"),
     "requeued": (
         "requeued",
         "Messages returned to their queue or caller, by reason: not-ready, no-store, selector or retry",
