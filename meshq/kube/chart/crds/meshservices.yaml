@@ -286,7 +286,8 @@ spec:
                     items:
                       x-kubernetes-preserve-unknown-fields: true
                       description: A limit on how jobs start, across all
-                        instances. It needs a `rate`, a `concurrency` or both.
+                        instances. It needs a `label`, a `rate` or a
+                        `concurrency`.
                     nullable: true
                     description: 'Rate and concurrency limits for jobs: `[{label:
                       tenant, rate: 2/s}]`. Every entry that matches a job applies.'

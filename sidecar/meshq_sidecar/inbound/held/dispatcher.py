@@ -55,7 +55,6 @@ class JobDispatcher:
         self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
-        self._turns_in_last_pass = 1
         self._change_event = asyncio.Event()
         self._queue = HeldQueue(context, source, self.lanes, self._change_event.set)
         self.sorter = BacklogSorter(context, self._queue, hold, self._change_event.set)
@@ -126,18 +125,17 @@ class JobDispatcher:
         The rounds start small, because one refusal by a shared limit answers for all lanes.
         """
         round_size = 1
-        turn_count = 0
+        has_progressed = False
         while not self._queue.is_busy and (lanes := self._choose_lanes(round_size)):
-            lane_count = max(len(lanes), self._turns_in_last_pass)
-            await asyncio.gather(*[self._give_turn(lane, self._size_turn(lane, lane_count)) for lane in lanes])
+            await asyncio.gather(*[self._give_turn(lane, self._size_turn(lane)) for lane in lanes])
             round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
-            turn_count += len(lanes)
-        self._turns_in_last_pass = turn_count or self._turns_in_last_pass
-        return turn_count > 0
+            has_progressed = True
+        return has_progressed
 
-    def _size_turn(self, lane: Lane, lane_count: int) -> int:
+    def _size_turn(self, lane: Lane) -> int:
         """Return how many jobs a turn wakes: one, or more if the queue's window has as much room for every lane."""
         room = self.sorter.get_room_by_queue().get(lane.key.queue, 0)
+        lane_count = self._turns.count_candidates(lane.key.queue)
         return max(1, min(lane.turn_size, len(lane.jobs), room // lane_count))
 
     def _choose_lanes(self, max_count: int) -> list[Lane]:

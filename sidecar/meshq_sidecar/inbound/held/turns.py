@@ -158,6 +158,10 @@ class Turns(Generic[LaneT]):
         entries.sort(key=attrgetter("ticket"))
         return [entry.lane for entry in entries[:max_count]]
 
+    def count_candidates(self, queue: str) -> int:
+        """Return the number of a queue's lanes, without those that their own limits are known to block."""
+        return sum(len(tickets) for group, tickets in self._candidates.items() if group.queue == queue)
+
     def _choose_in_group(self, group: Group, max_count: int) -> list[_Entry[LaneT]]:
         tickets = self._candidates[group]
         chosen: list[_Entry[LaneT]] = []
