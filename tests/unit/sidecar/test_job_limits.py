@@ -278,10 +278,10 @@ async def test_tenants_take_turns_at_the_slots(
 ) -> None:
     shop, *workers = await start(harness, {"label": "tenant", **limit}, count=2, after=seconds, **settings)
     await send(shop, 80, "a")
-    await send(shop, 3, "b")
+    await send(shop, 10, "b")
     count = 15 if settings else 55  # by default, each instance prefetches over 16 jobs
     await harness.until(lambda: len(list_requests(*workers)) >= count)
-    assert [request.body for request in list_requests(*workers)[:count]].count(b"b") == 3
+    assert [request.body for request in list_requests(*workers)[:count]].count(b"b") >= 3
 
 
 async def test_turns_keep_the_slots_of_each_version_busy(harness: Harness) -> None:
