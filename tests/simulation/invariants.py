@@ -562,8 +562,8 @@ def tenants_take_turns(history: History) -> Iterator[Finding]:
     scenario = history.scenario
     if not scenario.has("tenant-backlog", "tenant-concurrency", "tenant-rate"):
         return
-    # The jobs that have had their turn: those that the instance has prefetched, and those in the work queue.
-    max_count = 2 * (DEFAULT_SLOTS if scenario.has("defaults") else SLOTS)
+    # One job per slot can be in the prefetch, and one in the window. The smallest window and one turn add two each.
+    max_count = 2 * (DEFAULT_SLOTS if scenario.has("defaults") else SLOTS) + 4
     starts = [each for each in history.attempts if each.message.kind == "job" and not each.message.ordering_key]
     for wait in analysis.list_waits(history):
         job = wait.message

@@ -116,8 +116,14 @@ class JobDispatcher:
         may_be_blocked = self._turns.next_due_at < math.inf
         freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
         self.sorter.follow_snapshot()
+        unserved_queues = self._find_unserved_queues()
+        if unserved_queues and self.sorter.is_active:
+            # Another major version may be taking over. These jobs are sorted again wherever they end up.
+            for job in self.lanes.list_jobs():
+                if job.queue in unserved_queues:
+                    self._queue.move(job, Move(job.queue))
         # A reservation for a version without instances would keep the permit from the other versions.
-        self._turns.start_pass(self._clock.monotonic(), freed, self._find_unserved_queues())
+        self._turns.start_pass(self._clock.monotonic(), freed, unserved_queues)
 
     async def _give_turns(self) -> bool:
         """Give a turn to each lane that is not blocked. Return whether there was such a lane.

@@ -98,6 +98,10 @@ class BacklogSorter:
                 window = WakeWindow(self._clock.monotonic())
                 self._queues[source.queue] = previous.get(source.queue) or _WorkQueue(source, window)
 
+    @property
+    def is_active(self) -> bool:
+        return bool(self._queues)
+
     def is_sorting(self, queue: str) -> bool:
         return queue in self._queues
 
