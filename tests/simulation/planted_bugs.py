@@ -99,6 +99,12 @@ PLANTED_BUGS = {
         f"{INBOUND}.layers.limits.JobLimiter.enforce",
         _skip_layer,
     ),
+    "waiters are not notified": PlantedBug(
+        invariants.waiter_is_notified,
+        Scenario.parse(seed=0, options="jobs"),
+        "meshq_sidecar.api.jobs.notifications.JobNotifications._notify",
+        lambda *_, **__: None,
+    ),
     "backlog is not sorted": PlantedBug(
         invariants.tenants_take_turns,
         Scenario.parse(seed=0, options="tenant-backlog"),

@@ -15,6 +15,7 @@ STATUSES = {
     "unknown-service": 404,
     "no-such-version": 404,
     "response-not-stored": 409,
+    "cancelled": 410,
     "key-reused": 422,
     "too-large": 413,
     "misdirected": 421,
