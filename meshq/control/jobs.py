@@ -124,20 +124,7 @@ class JobAdmin:
             return []
         query = JobQuery(root=job.record.root or job.id, limit=RetentionLimits().max_jobs)
         tree = (await self.get_store().list_jobs(query, self.clock.mesh_ms())).jobs
-        # Reversed, because the stack below reverses the order again.
-        tree = sorted(tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
-        # A caller can claim any job as the parent. The key includes the caller, so that a child is found only if it
-        # was sent by the service that ran the parent.
-        children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
-        for child in tree:
-            children[child.caller, child.record.parent].append(child)
-        descendants = []
-        pending = [(0, job)]
-        while pending:
-            depth, parent = pending.pop()
-            descendants.append((depth, parent))
-            pending += [(depth + 1, child) for child in children.pop((parent.service, parent.id), ())]
-        return descendants[1:]  # the first is `job` itself
+        return _find_descendants([job], tree)
 
     async def find(self, id_or_prefix: str) -> Job:
         """Return the job with this ID or unique ID prefix.
@@ -192,7 +179,7 @@ class JobAdmin:
         return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
 
     async def cancel_matching(self, query: JobQuery, *, dry_run: bool) -> dict[str, Any]:
-        """Cancel every unfinished job that matches, and return the JSON of their counts. Sidecars cancel the children.
+        """Cancel every unfinished job that matches, with its descendants, and return the JSON of the matches' counts.
 
         `query.parent` may be an ID prefix, in which case this raises like `find`.
         """
@@ -201,15 +188,19 @@ class JobAdmin:
         query = await self._resolve_parent(query._replace(states=query.states or UNFINISHED_STATES))
         counts = Counter[JobState]()
         newest_ms = 0
+        parents: list[Job] = []
         notices: list[str] = []
         async for page in iter_job_pages(store, query, now_ms):
             candidates = await self._resolve_stale(page.jobs)
             jobs = [job for job in candidates if not (job.record.is_finished or job.record.cancelled_by)]
             if not dry_run:
                 await cancel_jobs(store, jobs, CANCELLED_BY_OPERATOR)
+                parents += [job for job in jobs if job.record.has_children]
             counts.update(job.record.get_state(now_ms) for job in jobs)
             newest_ms = max([newest_ms, *(job.record.created_ms for job in jobs)])
             notices = describe_gaps(page.gaps)  # the last page has those of the whole history
+        if parents:
+            await self._cancel_descendants(parents)
         return {
             "dryRun": dry_run,
             "jobs": counts.total(),
@@ -217,6 +208,16 @@ class JobAdmin:
             "before": format_cursor_time(newest_ms + 1),
             "incomplete": notices,
         }
+
+    async def _cancel_descendants(self, parents: Sequence[Job]) -> None:
+        """Cancel whole trees in one scan. A sidecar stops at a finished child, and a service may have no sidecar."""
+        store = self.get_store()
+        roots = {job.record.root or job.id for job in parents}
+        candidates: list[Job] = []
+        async for page in iter_job_pages(store, JobQuery(is_child=True), self.clock.mesh_ms()):
+            candidates += [child for child in page.jobs if child.record.root in roots]
+        unfinished = [child for _, child in _find_descendants(parents, candidates) if not child.record.is_finished]
+        await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
 
     async def describe_result(self, job: Job) -> dict[str, Any]:
         """Return the JSON of a job's result. The response headers are left out, because they may hold credentials.
@@ -262,3 +263,22 @@ class JobAdmin:
         updated_jobs = await asyncio.gather(*[with_stored_result(self.get_store(), job) for job in stale_jobs])
         resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
+
+
+def _find_descendants(ancestors: Sequence[Job], candidates: Sequence[Job]) -> list[tuple[int, Job]]:
+    """Return the candidates that descend from any of `ancestors`, each once and with its depth."""
+    # Reversed, because the stack below reverses the order again.
+    tree = sorted(candidates, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
+    # A caller can claim any job as the parent. The key includes the caller, so that a child is found only if it
+    # was sent by the service that ran the parent.
+    children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
+    for child in tree:
+        children[child.caller, child.record.parent].append(child)
+    descendants = []
+    pending = [(0, job) for job in ancestors]
+    while pending:
+        depth, parent = pending.pop()
+        if depth:
+            descendants.append((depth, parent))
+        pending += [(depth + 1, child) for child in children.pop((parent.service, parent.id), ())]
+    return descendants

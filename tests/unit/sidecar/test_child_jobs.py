@@ -97,6 +97,19 @@ async def test_children_outlive_a_success_until_an_operator_cancels_the_tree(har
     assert (await harness.control(f"DELETE /v1/jobs/{parent.id}")).status == 409
 
 
+async def test_cancellation_by_filter_reaches_the_descendants_of_a_finished_child(harness: Harness) -> None:
+    _, documents, parent = await start_parent(harness)
+    await send_child(documents, parent)
+    child = await documents.app.next_request()
+    await send_child(documents, child, **{"Meshq-Delay": "1h"})
+    child.respond()
+    await asyncio.sleep(1)
+
+    await harness.control("POST /v1/job-cancellation?path=/convert")
+
+    assert (await show(harness, parent.id))["descendantCounts"] == {"succeeded": 1, "cancelled": 1}
+
+
 async def poll(pod: Pod, job_id: str, times: int = 2) -> Response:
     responses = [await pod.api(f"GET /v1/jobs/{job_id}/result") for _ in range(times)]
     return responses[-1]
