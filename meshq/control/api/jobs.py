@@ -22,7 +22,7 @@ from meshq.control.api.routers import change_router, error_responses, operator_r
 from meshq.control.errors import ConflictError
 from meshq.control.schedules import describe_schedules
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.jobs import MAX_JOBS_PER_PAGE, MAX_PATH_LENGTH, JobQuery, JobState, describe_job
+from meshq.core.jobs import CURSOR_TIME_DIGITS, MAX_JOBS_PER_PAGE, MAX_PATH_LENGTH, JobQuery, JobState, describe_job
 from meshq.core.labels import LABEL_SCHEMA_PATTERN, parse_label_filter
 from meshq.policies.model import StrictModel
 
@@ -49,13 +49,15 @@ class JobSelection(JobFilters):
     """Only jobs in this state. If the parameter is repeated, any of the states matches."""
     parent: Annotated[str, Field(pattern=f"^{ID_PATTERN}$")] | None = None
     """Only the children of the job with this ID or unique ID prefix."""
-    before: Annotated[str, Field(max_length=100)] = ""
-    """The `next` field of the previous page, or the `before` field of a cancellation's preview."""
+    before: Annotated[str, Field(pattern=f"^([0-9]{{{CURSOR_TIME_DIGITS}}})?$")] = ""
+    """The `before` field of a cancellation's preview."""
 
 
 class JobPageFilters(JobSelection):
     """Filters and paging for listing jobs."""
 
+    before: Annotated[str, Field(max_length=100)] = ""
+    """The `next` field of the previous page."""
     limit: Annotated[int, integer_param(1, MAX_JOBS_PER_PAGE)] = 50
     """The page size."""
 

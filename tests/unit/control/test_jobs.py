@@ -217,6 +217,13 @@ async def test_cancellation_by_filter_needs_a_scope_and_consent(harness: Harness
     assert "cancelled 1 job (1 queued)" in (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).out
 
 
+async def test_cancellation_rejects_a_cutoff_that_is_not_from_a_preview(harness: Harness) -> None:
+    await add_job(harness, "a")
+
+    assert (await harness.control("POST /v1/job-cancellation?service=ocr&before=2020-01-01")).status == 400
+    assert await list_names(harness, "state=queued") == "a"
+
+
 async def test_show_prints_attempts_dead_letter_and_result_only_for_an_operator(harness: Harness) -> None:
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     ocr, shop = await harness.start("ocr"), await harness.start("shop")
