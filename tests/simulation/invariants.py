@@ -331,7 +331,7 @@ def waiter_is_notified(history: History) -> Iterator[Finding]:
         sent_at, answered_at = job.awaited
         due_at = max(sent_at, job.attempts[job.statuses.index(200)].ended_at)
         # A result crosses the broker, any instance of the caller, and Redis.
-        names = BROKER_FAULTS | REDIS_FAULTS | {"kill", "kill-client", "node-loss"}
+        names = BROKER_FAULTS | REDIS_FAULTS | {"slow-redis", "kill", "kill-client", "node-loss"}
         faults = history.find_periods(names, since=due_at - DETECTION_SECONDS)
         is_late = answered_at > due_at + MAX_NOTIFICATION_SECONDS
         if is_late and not any(fault.started_at <= due_at + MAX_NOTIFICATION_SECONDS for fault in faults):

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.topology import work_destination
+from meshq.interfaces import Delivery, Publication
 from meshq_sidecar.inbound.held import queue as held_queue
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest
@@ -418,3 +420,44 @@ async def test_job_is_claimed_although_a_limit_defers_its_copy_at_the_same_time(
     await worker.app.next_request()
 
     assert (await shop.result(job_id)).json()["state"] == "running"
+
+
+@pytest.mark.slow
+async def test_backlog_beyond_the_held_jobs_leaves_no_slot_idle(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(held_queue, "MAX_HELD_JOBS", 20)
+    monkeypatch.setattr(held_queue, "SORTED_SHARE", 0.5)
+    shop, ocr = await start(harness, {"label": "tenant"}, after=0.5, MESHQ_APP_CONCURRENCY="1")
+    job_ids = await send(shop, 60, "a")
+    await asyncio.sleep(32)
+    started_ids = [request.id for request in ocr.app.requests]
+    assert sorted(started_ids) == sorted(job_ids)
+    assert set(job_ids[:10]) <= set(started_ids[:40]), "the held jobs must not starve"
+
+
+@pytest.mark.slow
+async def test_woken_job_that_returns_with_its_own_priority_does_not_starve(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 40, "a")
+    await asyncio.sleep(4.5)
+    broker = harness.connect_broker("ocr")
+    await broker.open()
+    deliveries = list[Delivery]()
+    destination = work_destination("ocr.v1", ordering_key="")
+    consumer = broker.subscribe(destination.queue, prefetch=1, on_delivery=deliveries.append)
+    await harness.settle()
+    consumer.cancel()
+    (woken,) = deliveries
+    deferred = Publication(
+        exchange=destination.exchange,
+        routing_key=destination.key,
+        body=woken.body,
+        message_id=woken.message_id,
+        kind="request",
+    )
+    broker.publish(deferred, lambda _: woken.ack())
+
+    await asyncio.sleep(12)
+
+    assert woken.message_id in [request.id for request in ocr.app.requests]

@@ -24,7 +24,7 @@ from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.held.lanes import Lane, Lanes, LimitedJob
 from meshq_sidecar.inbound.held.queue import HeldQueue, Move
-from meshq_sidecar.inbound.held.sorter import BacklogSorter
+from meshq_sidecar.inbound.held.sorter import WAKE_PRIORITY, BacklogSorter
 from meshq_sidecar.inbound.message import Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -177,7 +177,7 @@ class JobDispatcher:
     def _choose_priority(self, lane: Lane) -> int | None:
         """Let a woken job overtake a backlog, unless woken jobs could take all slots from new ones."""
         if self.sorter.is_sorting(lane.key.queue):  # new jobs get their own turns
-            return PRIORITIES[b"high"]
+            return WAKE_PRIORITY
         if lane.key.tightest_concurrency is None:
             return None
         slot_count = self._count_slots(lane.key.queue) or 0

@@ -35,6 +35,8 @@ PREFETCH = 128
 MAX_HELD_JOBS = 20_000
 """Fetching slows down with the number of unacknowledged messages. Beyond this, long lanes wait in the delay queues."""
 SHORT_LANE_HEADROOM = 1.1
+SORTED_SHARE = 0.9
+"""The share of `MAX_HELD_JOBS` up to which backlogs are sorted. The remainder covers the jobs that are on their way."""
 MIN_OVERFLOW_DELAY_SECONDS = 60
 MAX_OVERFLOW_DELAY_SECONDS = 600
 MAX_CONCURRENT_FETCHES = 64
@@ -102,6 +104,11 @@ class HeldQueue:
         pending.append((job, move))
         self._count_in_transit(move, change=1)
         self._start_fetches()
+
+    @property
+    def room(self) -> int:
+        """The number of jobs that can be added without the risk that one has to wait in a delay queue."""
+        return max(0, int(SORTED_SHARE * MAX_HELD_JOBS) - self._lanes.job_count)
 
     @property
     def is_busy(self) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.call import PRIORITIES
 from meshq.interfaces import Delivery
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
@@ -22,6 +23,7 @@ from meshq_sidecar.inbound.lease import Lease, SettledMessages
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
+WAKE_PRIORITY = PRIORITIES[b"high"]
 SORT_INTERVAL_SECONDS = 1.0
 """Half of the 2 s within which a job starts once it can."""
 FETCH_SECONDS = 0.1
@@ -58,7 +60,7 @@ class BacklogSorter:
 
     Args:
         context: The sidecar's inbound side.
-        held_queue: Knows which wakes have not reached their work queue yet.
+        held_queue: Knows its room, and which wakes have not reached their work queue yet.
         hold: Moves a job to the held queue, or otherwise settles it.
         on_room: Called when a full window has room again.
     """
@@ -162,7 +164,12 @@ class BacklogSorter:
         # Woken jobs exceed their window once the app slows down. They lose their turn only if they are far too many.
         max_kept_count = min(MAX_WINDOW, max(slot_count, 2 * queue.window.size))
         self._memory.tick()
-        size = min(ready_count, max_kept_count + PREFETCH, self._memory.max_prefetch)
+        # Once the lanes are full, a job enters them only in place of a woken one that has left this queue. The rest
+        # of the backlog stays here, because it could not use a free slot from a delay queue.
+        room = arrived_count - queue.window.taken_count + self._held_queue.room
+        size = min(ready_count, max_kept_count + PREFETCH, self._memory.max_prefetch, room)
+        if size <= 0:
+            return
         batch = _Batch(size=size, max_kept_count=max_kept_count)
         on_delivery = partial(self._on_delivery, queue.source, batch)
         subscription = self._context.broker.subscribe(queue.source.queue, size, on_delivery)
@@ -193,7 +200,8 @@ class BacklogSorter:
         message = build_message(context, source, lease, request, decoded.selector)
         held = request.durable.held
         is_woken = held is not None and held.reservation != "" and held.queue == source.queue
-        is_kept = is_woken and batch.kept_count < batch.max_kept_count
+        # A woken job that an instance has deferred returns with its own priority, and would starve behind later wakes.
+        is_kept = is_woken and delivery.priority == WAKE_PRIORITY and batch.kept_count < batch.max_kept_count
         if is_kept:
             batch.kept_count += 1
         elif has_memory:

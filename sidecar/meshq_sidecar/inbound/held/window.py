@@ -19,7 +19,7 @@ class WakeWindow:
 
     def __init__(self, now: float) -> None:
         self.wake_count = 0
-        self._taken_count = 0
+        self.taken_count = 0
         """How many of those wakes are known to have left the work queue."""
         self._growth = 0.0
         """The size beyond `MIN_WINDOW`."""
@@ -31,14 +31,14 @@ class WakeWindow:
 
     @property
     def room(self) -> int:
-        waiting_count = self.wake_count - self._taken_count
+        waiting_count = self.wake_count - self.taken_count
         return max(0, self.size - waiting_count)
 
     def update(self, now: float, *, arrived_count: int, ready_count: int) -> None:
         """Record that at most `ready_count` of the first `arrived_count` wakes are still in the queue."""
-        newly_taken = max(0, arrived_count - ready_count - self._taken_count)
+        newly_taken = max(0, arrived_count - ready_count - self.taken_count)
         spare = min(self._growth, self.room + ready_count)
         decay = spare * (1 - math.exp((self._updated_at - now) / WINDOW_SECONDS))
-        self._taken_count += newly_taken
+        self.taken_count += newly_taken
         self._growth = min(MAX_WINDOW - MIN_WINDOW, self._growth - decay + newly_taken)
         self._updated_at = now
