@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
 import pytest
 
@@ -115,6 +115,8 @@ class FaultInjector:
 
         A real RabbitMQ connection is cut, and reconnects by itself without waiting for the end of the fault.
         """
+        if dependency not in get_args(Dependency):
+            raise ValueError(f"unknown dependency {dependency!r}: expected one of {get_args(Dependency)}")
         if method is not None:
             return self._add(f"{dependency} error", pod, method)
         fault = self._add(f"{dependency} outage", pod)
