@@ -15,7 +15,7 @@ from meshq.core.jobs import WaitingTotals
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import QueueName, parse_queue_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
-from meshq.core.registry.load_reports import InboundStats, InstanceReport
+from meshq.core.registry.load_reports import HeldBacklog, InboundStats, InstanceReport, collect_held_backlogs
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.retries import RetryBucket
 from meshq.core.registry.views import get_admission_limit
@@ -41,8 +41,14 @@ class QueueReading(NamedTuple):
 
     def to_rows(self, *, include_all: bool) -> list[dict[str, Any]]:
         all_stats = add_overflows(add_unqueued_calls(self.broker_stats, self.reports), self.overflows)
+        held_backlogs = collect_held_backlogs((entry.service, entry.report) for entry in self.reports)
+        all_stats = add_held_backlogs(all_stats, held_backlogs)
+        waiting_jobs = self.waiting_jobs
+        if waiting_jobs is not None:  # the job history counts the same jobs as limited
+            held_counts = Counter({topic: backlog.job_count for topic, backlog in held_backlogs.items()})
+            waiting_jobs = waiting_jobs._replace(limited=waiting_jobs.limited - held_counts)
         pending_retries = count_pending_retries(self.retries, self.reports)
-        rows = build_rows(all_stats, include_all, pending_retries, self.snapshot, self.waiting_jobs)
+        rows = build_rows(all_stats, include_all, pending_retries, self.snapshot, waiting_jobs)
         add_admission_reasons(rows, self.snapshot, self.reports)
         return rows
 
@@ -152,13 +158,24 @@ def add_overflows(all_stats: Iterable[QueueStats], overflows: Iterable[Overflow]
     """Count the calls that wait at their callers as ready messages of their queue, unless its depth is unknown."""
     stats_by_queue = {stats.queue: stats for stats in all_stats}
     for overflow in overflows:
-        stats = stats_by_queue.get(topology.call_queue(overflow.topic))
-        if stats is not None and stats.ready is not None:
-            stats_by_queue[stats.queue] = stats._replace(
-                ready=stats.ready + overflow.waiting_calls,
-                oldest_age_seconds=max(stats.oldest_age_seconds or 0.0, overflow.oldest_seconds),
-            )
+        _add_ready(stats_by_queue, topology.call_queue(overflow.topic), overflow.waiting_calls, overflow.oldest_seconds)
     return list(stats_by_queue.values())
+
+
+def add_held_backlogs(all_stats: Iterable[QueueStats], backlogs: Mapping[str, HeldBacklog]) -> list[QueueStats]:
+    """Count the held jobs that lack only a slot as ready messages of their work queue, unless its depth is unknown."""
+    stats_by_queue = {stats.queue: stats for stats in all_stats}
+    for topic, backlog in backlogs.items():
+        _add_ready(stats_by_queue, topology.work_queue(topic), backlog.job_count, backlog.oldest_seconds)
+    return list(stats_by_queue.values())
+
+
+def _add_ready(stats_by_queue: dict[str, QueueStats], queue: str, count: int, oldest_seconds: float) -> None:
+    stats = stats_by_queue.get(queue)
+    if stats is not None and stats.ready is not None:
+        stats_by_queue[queue] = stats._replace(
+            ready=stats.ready + count, oldest_age_seconds=max(stats.oldest_age_seconds or 0.0, oldest_seconds)
+        )
 
 
 def add_admission_reasons(

@@ -29,7 +29,7 @@ from meshq.core.protocol.topology import (
     parse_results_service,
 )
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
-from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
+from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats, collect_held_backlogs
 from meshq.core.registry.overflows import Overflow, select_allowed
 from meshq.core.scaling.model import NO_OTHER_WORK
 from meshq.interfaces import QueueStats
@@ -102,7 +102,7 @@ class ReportIndex:
         """By target topic, the messages that senders have spooled: stored on disk until the broker accepts them."""
         self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
         """The statistics of handled messages by topic and instance, including draining instances."""
-        self.runnable_held_count_by_topic: Counter[str] = Counter()
+        self.held_backlogs = collect_held_backlogs((service, report) for (service, _), report in reports.items())
         for (service, instance_id), report in reports.items():
             self._add_report(service, instance_id, report)
 
@@ -121,9 +121,6 @@ class ReportIndex:
         for topic_name, stats in report.inbound_stats.items():
             if get_topic_service(topic_name) == service:
                 self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
-        for topic_name, count in report.runnable_held_counts.items():
-            if get_topic_service(topic_name) == service:  # not summed: a former dispatcher has reported the same jobs
-                self.runnable_held_count_by_topic |= Counter({topic_name: count})
 
     def add_overflow(self, overflow: Overflow) -> None:
         """Add the statistics of a caller that the load reports miss, such as the control API."""
@@ -192,7 +189,8 @@ def count_shared_messages(
         for stats in mesh_stats.report_index.inbound_stats_by_topic[name].values()
     )
     at_callers = sum(overflow.waiting_calls for overflow in mesh_stats.list_overflows(workload))
-    held = sum(mesh_stats.report_index.runnable_held_count_by_topic[name] for name in workload.served_topics)
+    held_backlogs = mesh_stats.report_index.held_backlogs
+    held = sum(held_backlogs[name].job_count for name in workload.served_topics if name in held_backlogs)
     ready = _sum_if_known([queue.ready for queue in queues])
     in_flight = _sum_if_known([queue.in_flight for queue in queues])
     dequeued = None

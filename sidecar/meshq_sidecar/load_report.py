@@ -58,7 +58,7 @@ class LoadReporter:
             spooled_counts=spooled_counts,
             slots=slots,
             retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
-            runnable_held_counts=status.receiver.dispatcher.count_runnable_jobs(),
+            held_backlogs=status.receiver.dispatcher.measure_backlogs(),
             awaited_topics=status.membership.awaited_topics,
             external_queues=tuple(status.subscription_manager.external_queues),
             not_ready_status=self._get_not_ready_status(),

@@ -8,13 +8,14 @@ so a new field goes at the end of its class.
 """
 
 import heapq
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Annotated, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from meshq.core.names import get_topic_service
 from meshq.core.registry.codec import Count, Quantity, decode_record, encode_record
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 
@@ -78,6 +79,14 @@ class OutboundStats(Struct, frozen=True, kw_only=True, array_like=True):
     """The age of the oldest pending call."""
 
 
+class HeldBacklog(Struct, frozen=True, kw_only=True, array_like=True):
+    """One topic's jobs in the held queue that lack only a slot."""
+
+    job_count: Count
+    oldest_seconds: Quantity
+    """The longest time for which the dispatcher has held one of them."""
+
+
 class NotReadyStatus(Struct, frozen=True, kw_only=True, array_like=True):
     """Why an instance is not ready, and for how long."""
 
@@ -134,8 +143,8 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Maps each service to which it has recently failed to open a peer connection to the `PeerProblem`."""
     has_app_exited: bool = False
     """Whether an app that had been healthy has refused connections, or closed its last link, in the last minute."""
-    runnable_held_counts: Mapping[str, Count] = {}
-    """The jobs in the held queue that lack only a slot. Only the service's dispatcher reports them."""
+    held_backlogs: Mapping[str, HeldBacklog] = {}
+    """Only the service's dispatcher reports them."""
 
 
 class InstanceReport(NamedTuple):
@@ -147,6 +156,16 @@ class InstanceReport(NamedTuple):
     at_ms: int
     """When the report arrived, in Unix milliseconds by the registry's clock."""
     report: LoadReport
+
+
+def collect_held_backlogs(reports: Iterable[tuple[str, LoadReport]]) -> dict[str, HeldBacklog]:
+    """Return each topic's held backlog, given pairs of a service and a report from one of its instances."""
+    backlogs: dict[str, HeldBacklog] = {}
+    for service, report in reports:
+        for topic, backlog in report.held_backlogs.items():
+            if get_topic_service(topic) == service:  # not summed: a former dispatcher has reported the same jobs
+                backlogs[topic] = max(backlog, backlogs.get(topic, backlog), key=lambda held: held.job_count)
+    return backlogs
 
 
 def encode_report(report: LoadReport) -> bytes:
@@ -176,7 +195,7 @@ def truncate_report(report: LoadReport) -> LoadReport:
         outbound_stats=_keep_busiest_topics(report.outbound_stats, lambda stats: stats.sent),
         spooled_counts=_keep_busiest_topics(report.spooled_counts, lambda count: count),
         retrying_counts=_keep_busiest_topics(report.retrying_counts, lambda count: count),
-        runnable_held_counts=_keep_busiest_topics(report.runnable_held_counts, lambda count: count),
+        held_backlogs=_keep_busiest_topics(report.held_backlogs, lambda backlog: backlog.job_count),
         awaited_topics=report.awaited_topics[:MAX_TOPICS],
         external_queues=report.external_queues[:MAX_TOPICS],
         replay_progress=dict(islice(report.replay_progress.items(), MAX_TOPICS)),

@@ -398,6 +398,19 @@ async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
     assert (row["ready"] > 20) is should_scale
 
 
+async def test_jobs_that_wait_for_their_turn_at_the_slots_are_reported_as_a_backlog(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant"}, after=4, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 25, "acme")
+    await asyncio.sleep(45)
+
+    (row,) = [row for row in (await harness.control("GET /v1/queues")).json() if row["ready"]]
+    # The load report is up to one heartbeat old.
+    assert row["ready"] == pytest.approx(25 - len(ocr.app.requests), abs=2)
+    assert row["limited"] <= 3  # only the woken jobs
+    assert row["oldestAgeSeconds"] == pytest.approx(45, abs=7)
+    assert "ocr@1 is falling behind" in (await harness.cli("check")).out
+
+
 @pytest.mark.parametrize("limit", [{"path": "/a"}, {"rate": "2/d"}, {"rate": "0/s"}, {"path": "a", "rate": "1/s"}])
 async def test_invalid_limit_is_rejected(harness: Harness, limit: Any) -> None:
     response = await harness.control("PUT /v1/routes/ocr", json={"limits": [limit]})

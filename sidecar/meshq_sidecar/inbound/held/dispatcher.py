@@ -7,7 +7,7 @@ takes the allowances starts the job, so a late, repeated or lost wake cannot bre
 import asyncio
 import logging
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from contextlib import suppress
 from itertools import islice
 from secrets import token_hex
@@ -18,6 +18,7 @@ from meshq.core.job_limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction,
 from meshq.core.job_updates import JobUpdate
 from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.topology import parse_queue_name
+from meshq.core.registry.load_reports import HeldBacklog
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.jobs import MAX_UPDATES_PER_WRITE
 from meshq.runtime.tasks import wait_for_event
@@ -65,14 +66,19 @@ class JobDispatcher:
         finally:
             await self.sorter.close()
 
-    def count_runnable_jobs(self) -> dict[str, int]:
-        """Return the number of held jobs that lack only a slot, by topic."""
-        counts: Counter[str] = Counter()
+    def measure_backlogs(self) -> dict[str, HeldBacklog]:
+        """Return the number and age of the held jobs that lack only a slot, by topic."""
+        jobs_by_topic = defaultdict[str, list[LimitedJob]](list)
         for lane in self.lanes:
             topic = self.sorter.find_backlogged_topic(lane.key.queue)
             if topic is not None and self._turns.find_blocker(lane) is None:
-                counts[topic] += len(lane.jobs)
-        return counts
+                jobs_by_topic[topic] += lane.jobs
+        now = self._context.clock.monotonic()
+        # The time since a job was accepted would include its delay and its earlier attempts.
+        return {
+            topic: HeldBacklog(job_count=len(jobs), oldest_seconds=now - min(job.held_at for job in jobs))
+            for topic, jobs in jobs_by_topic.items()
+        }
 
     # --- waking -------------------------------------------------------------------------------------------------------
 

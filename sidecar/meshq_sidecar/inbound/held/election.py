@@ -8,6 +8,7 @@ from contextlib import suppress
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import subscription_topology
+from meshq.core.registry.load_reports import HeldBacklog
 from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.context import InboundContext
@@ -37,9 +38,9 @@ class DispatcherElection:
         self._build_sorting_stack = build_sorting_stack
         self._dispatcher: JobDispatcher | None = None
 
-    def count_runnable_jobs(self) -> dict[str, int]:
-        """Return the number of jobs that this sidecar holds and that lack only a slot, by topic."""
-        return {} if self._dispatcher is None else self._dispatcher.count_runnable_jobs()
+    def measure_backlogs(self) -> dict[str, HeldBacklog]:
+        """Return the number and age of the jobs that this sidecar holds and that lack only a slot, by topic."""
+        return {} if self._dispatcher is None else self._dispatcher.measure_backlogs()
 
     def on_policy_change(self) -> None:
         self._policy_event.set()
