@@ -452,7 +452,9 @@ async def test_backlog_beyond_the_held_jobs_leaves_no_slot_idle(
 @pytest.mark.slow
 async def test_woken_job_that_returns_with_its_own_priority_does_not_starve(harness: Harness) -> None:
     shop, ocr = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
-    await send(shop, 40, "a")
+    await send(shop, 10, "a")
+    await asyncio.sleep(0.1)  # a lane is ordered by the time of acceptance
+    await send(shop, 30, "a")
     await asyncio.sleep(4.5)
     broker = harness.connect_broker("ocr")
     await broker.open()
