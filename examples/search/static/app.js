@@ -19,9 +19,9 @@ function createCard(template, title, tag) {
   return card;
 }
 
-function showStatus(card, { state, percent, message }) {
+function showStatus(card, { state, percent, message, error }) {
   card.dataset.state = state;
-  card.querySelector(".state").textContent = message || state;
+  card.querySelector(".state").textContent = (state === "running" && message) || error || state;
   card.querySelector("progress").value = state === "succeeded" ? 100 : (percent ?? 0);
   card.querySelector("button").hidden = FINAL_STATES.includes(state);
 }
@@ -39,7 +39,7 @@ async function upload(file, owner) {
       await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
     }
   } catch (error) {
-    showStatus(card, { state: "failed", message: error.message });
+    showStatus(card, { state: "failed", error: error.message });
   }
 }
 
