@@ -233,9 +233,10 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"quota" not in key}
         assert len(orders_data) >= 7
         response_keys = [key for key in orders_data if key.startswith(b"meshq:")]
-        assert len(response_keys) == 6
+        assert len(response_keys) == 9
         forbidden_commands: list[tuple[Any, ...]] = [
             *((command, key) for key in response_keys for command in ("GET", "HGETALL", "DUMP")),
+            *(("XREAD", "STREAMS", key, 0) for key in response_keys),
             *(("DEL", key) for key in orders_data),
             *(("SET", f"mq:{{test:{name}}}/policy", '9 {"allow":["evil"]}') for name in ("orders", "evil")),
             ("HSET", "mq:{test:orders}:info", "2", "9.9.9"),

@@ -340,14 +340,16 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
 ) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
+    await store.get_offset("copy")  # it follows the announcement of the result, which nothing awaits
     async with stores.redis() as client:
         await client.config_resetstat()
         starts = (store.update_jobs("orders", "shop", {f"r{n}": Read()}) for n in range(100))
         accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
         results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
         await asyncio.gather(*starts, *accepts, *results)
-        # update_jobs, reserve_quota; then report_history, record_accepted and put_result.
-        assert await count_function_calls(client) == 5
+        await store.get_offset("copy")
+        # update_jobs, reserve_quota; report_history, record_accepted, put_result; announce_results and the last read.
+        assert await count_function_calls(client) == 7
 
 
 async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> None:
@@ -423,6 +425,7 @@ async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
         lasting = {key for key in keys if await client.pttl(key) < 0}
     of_services = {"dedup:{orders}:k", "req:{shop}:r", "result:{shop}:r", "leader:{copy}"}
     of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{quota}:jobs"}
+    of_services |= {"jobs:{orders/shop}:changes", "jobs:{orders/shop}:outcomes"}
     response_id = hash_parts(b"k", b"d", b"a")
     of_services |= {f"response:{{quota}}:orders:{response_id}", "{quota}:cache", "{quota}:cache:orders"}
     counts = {
