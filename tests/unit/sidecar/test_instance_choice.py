@@ -71,6 +71,21 @@ async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until
     assert (await broken.status())["circuit"] == "closed"
 
 
+async def test_long_job_shows_a_peers_recovery_before_it_succeeds(harness: Harness) -> None:
+    recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")
+    broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
+    await send(recovered, count=40)
+    await asyncio.sleep(5)
+    recovered.app.respond_with(200, after=60)
+    await send(recovered, count=2)
+    await asyncio.sleep(10)
+
+    await send(recovered, count=20, path="/later")
+    await asyncio.sleep(5)
+
+    assert len(list_requests([broken], "/later")) < 5
+
+
 @pytest.mark.slow
 async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_recovered_peer(harness: Harness) -> None:
     recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")

@@ -25,8 +25,8 @@ BREAKER_FAILURE_THRESHOLD = 10
 INITIAL_OPEN_SECONDS = 1.0
 MAX_OPEN_SECONDS = 30.0
 MAX_SPARED_OPEN_SECONDS = 4.0
-MIN_TRIAL_SECONDS = 5.0
-"""How long a trial must have run without failing, at least, before the other messages stop waiting for it."""
+MIN_RECOVERY_SECONDS = 5.0
+"""How long an attempt must have run without failing, at least, to show a recovery before it ends."""
 FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
 """How long an instance counts as failing after the last failure of a streak. It spans the pause between two trials."""
 RECOVERY_SUCCESSES = 3
@@ -87,10 +87,8 @@ class CircuitBreaker:
     def record(self, message: Message, outcome: HttpResponse | RequestFailure, seconds: float) -> None:
         is_server_error = isinstance(outcome, HttpResponse) and outcome.status >= 500
         is_unavailable = _shows_unavailable_app(outcome)
-        if self.is_outlier and not (is_server_error or is_unavailable):
-            started_at = asyncio.get_running_loop().time() - seconds
-            if started_at < self._last_failed_at:  # a long job from before the fault does not show a recovery
-                return
+        if self.is_outlier and not (is_server_error or is_unavailable) and self._has_failed_within(seconds):
+            return  # a long job from before the fault does not show a recovery
         if not self._failure_count:
             self._longest_failure_seconds = 0.0
         is_interrupted = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN
@@ -102,10 +100,18 @@ class CircuitBreaker:
         else:
             self._count_success()
 
-    def on_trial_running(self, seconds: float) -> None:
-        """Close the circuit during a long job. The streak continues, so the next failure opens it again."""
-        if seconds > max(MIN_TRIAL_SECONDS, 2 * self._longest_failure_seconds):
+    def on_attempt_running(self, seconds: float, *, is_trial: bool) -> None:
+        """Assume a recovery during a long job, because successes would take too long to show it.
+
+        The streak continues, so the next failure revokes the assumption.
+        """
+        is_long = seconds > max(MIN_RECOVERY_SECONDS, 2 * self._longest_failure_seconds)
+        if not is_long or self._has_failed_within(seconds):
+            return
+        if is_trial:
             self._close(cause="the trial has run far longer than any failed attempt")
+        if self.state is CircuitState.CLOSED:
+            self._unmark_failing()
 
     def try_spare(self, message: Message) -> bool:
         """Return whether to leave this message to a healthy peer, instead of making it a trial.
@@ -143,13 +149,15 @@ class CircuitBreaker:
         for timer in filter(None, (self._pause_timer, self._failing_timer)):
             timer.cancel()
 
+    def _has_failed_within(self, seconds: float) -> bool:
+        return asyncio.get_running_loop().time() - seconds < self._last_failed_at
+
     def _count_success(self) -> None:
         self._success_count += 1
         if self._failure_count:
             self._failure_count = 0
             self._close(cause="the app has recovered")
-        if self._failing_timer is not None and self._success_count >= RECOVERY_SUCCESSES:
-            self._failing_timer.cancel()
+        if self._success_count >= RECOVERY_SUCCESSES:
             self._unmark_failing()
 
     def _count_failure(self, message: Message) -> None:
@@ -185,8 +193,10 @@ class CircuitBreaker:
             previous_timer.cancel()
 
     def _unmark_failing(self) -> None:
-        self._failing_timer = None
-        self._on_change()
+        if self._failing_timer is not None:
+            self._failing_timer.cancel()
+            self._failing_timer = None
+            self._on_change()
 
     def _open(self, seconds: float) -> None:
         logger.warning("circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds)

@@ -240,13 +240,17 @@ class Admission:
                 self.adaptive_limit.find_idle_calls(self._clock.monotonic())
                 if not self.slots.in_flight:
                     self._forget_overload()
-                if self._trial is not None:
-                    self.circuit_breaker.on_trial_running(self._clock.monotonic() - self._trial.started_at)
+                self._report_running_attempts()
                 is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
                 self._update_slow_jobs(may_lift_limit=not is_app_slow)
                 self._update()
         finally:
             self.circuit_breaker.cancel_timers()
+
+    def _report_running_attempts(self) -> None:
+        now = self._clock.monotonic()
+        for slot in self.list_running():
+            self.circuit_breaker.on_attempt_running(now - slot.started_at, is_trial=slot is self._trial)
 
     def _forget_overload(self) -> None:
         if self._is_concurrency_configured:
