@@ -7,7 +7,7 @@ peers, so errors that every instance returns eject none.
 correct, so they never lengthen an ejection.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import inf
 from statistics import median_low
 
@@ -24,7 +24,7 @@ Their last five calls have then succeeded, but their windows may still be full o
 with the same failure rate p, this happens by chance with probability p^20 * (1 - p)^5, at most 4 in a million.
 """
 OUTDATED_SECONDS = 20.0
-"""A peer's failures stop counting once its latest call has ended this long ago.
+"""A peer's failures stop counting once the latest one, and any ejection, has ended this long ago.
 
 A busy peer gets few calls while others fail quickly, so its window would otherwise never show its recovery.
 """
@@ -46,24 +46,34 @@ _LONG_STREAK_MASK = (1 << LONG_STREAK_FAILURES) - 1
 class OutcomeWindow:
     """Records which of an instance's last `WINDOW_CALLS` calls had a bad outcome."""
 
-    __slots__ = ("_bits", "_streak_length", "_streak_started_at", "call_count")
+    __slots__ = ("_bits", "_last_bad_at", "_streak_length", "_streak_started_at", "call_count")
 
     def __init__(self) -> None:
         self.call_count = 0
         self._bits = 0
         """One bit for each call, set if its outcome was bad. The lowest bit is the latest call."""
+        self._last_bad_at = -inf
         self._streak_length = 0
         self._streak_started_at = -inf
 
-    def record(self, is_bad: bool, sent_at: float) -> None:
+    def record(self, is_bad: bool, sent_at: float, now: float) -> None:
         self.call_count += 1
         self._bits = (self._bits << 1 | is_bad) & _WINDOW_MASK
         if is_bad:
+            self._last_bad_at = now
             if not self._streak_length:
                 self._streak_started_at = sent_at
             self._streak_length += 1
         elif sent_at >= self._streak_started_at:  # a slow call from before the fault does not show a recovery
             self._streak_length = 0
+
+    def without_outdated(self, ejected_until: float, now: float) -> "OutcomeWindow":
+        """Return the window as evidence about a peer: with only its good outcomes, if the bad ones are all outdated."""
+        if not self._bits or now - max(self._last_bad_at, ejected_until) <= OUTDATED_SECONDS:
+            return self
+        window = OutcomeWindow()
+        window.call_count = min(self.call_count, WINDOW_CALLS) - self._bits.bit_count()
+        return window
 
     @property
     def rate(self) -> float:
@@ -72,10 +82,6 @@ class OutcomeWindow:
     @property
     def has_recovered(self) -> bool:
         return not self._bits & _CONSECUTIVE_MASK
-
-    @property
-    def is_latest_good(self) -> bool:
-        return not self._bits & 1
 
     @property
     def pessimistic_rate(self) -> float:
@@ -112,19 +118,23 @@ class Health:
         """The 4xx and 5xx responses among all responses."""
         self.latency_seconds: float | None = None
         """The moving average of the time until the headers of a successful response; None before the first one."""
-        self.unanswered_at = -inf
-        """When a call last ended without a response."""
         self.ejected_until = -inf
         """The time from which an ejected instance is probed; -inf if it was never ejected."""
         self.next_probe_at = -inf
         self._ejection_seconds = 0.0
 
-    def record_response(self, status: int, sent_at: float, seconds: float) -> None:
-        self.failures.record(status >= 500, sent_at)
-        self.errors.record(status >= 400, sent_at)
+    def record_response(self, status: int, sent_at: float, seconds: float, now: float) -> None:
+        self.failures.record(status >= 500, sent_at, now)
+        self.errors.record(status >= 400, sent_at, now)
         if status < 400:
             average = seconds if self.latency_seconds is None else self.latency_seconds
             self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS
+
+    def is_outlier(self, peers: Sequence["Health"], now: float) -> bool:
+        """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
+        peer_failures = (peer.failures.without_outdated(peer.ejected_until, now) for peer in peers)
+        peer_errors = (peer.errors.without_outdated(peer.ejected_until, now) for peer in peers)
+        return self.failures.is_outlier(peer_failures) or self.errors.is_outlier(peer_errors)
 
     def eject(self, now: float, *, is_failure: bool, was_probe: bool) -> float:
         """Start or repeat an ejection after a failure or a 4xx response, and return its duration in seconds."""

@@ -16,7 +16,7 @@ caller. See backlog.py.
 import logging
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side, selects_one_side
-from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, OUTDATED_SECONDS, Health, get_expected_latency
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, get_expected_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.directory import SnapshotSource
 
@@ -440,14 +440,13 @@ class Balancer:
                 return  # a slow call that started before the failures is no probe
             del self._ejected[target]
             health.recover(status)
-        health.record_response(status, sent_at, seconds)
+        health.record_response(status, sent_at, seconds, now)
         if status >= 400:
             self._update_ejections(target, topic, restriction, now, is_failure=status >= 500)
 
     def record_failure(self, target: Target, topic: str, restriction: Restriction, sent_at: float, now: float) -> None:
         """Record a call to which the instance has not responded."""
-        target.health.failures.record(is_bad=True, sent_at=sent_at)
-        target.health.unanswered_at = now
+        target.health.failures.record(is_bad=True, sent_at=sent_at, now=now)
         self._update_ejections(target, topic, restriction, now, is_failure=True)
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
@@ -605,19 +604,5 @@ def _is_probe_due(target: Target, now: float) -> bool:
 
 
 def _should_eject(target: Target, group: list[Target], now: float) -> bool:
-    peer_failures = (peer.failures for peer in _iterate_peer_health(target, group, now))
-    peer_errors = (peer.errors for peer in _iterate_peer_health(target, group, now))
-    return target.health.failures.is_outlier(peer_failures) or target.health.errors.is_outlier(peer_errors)
-
-
-def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Iterator[Health]:
-    """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
-    for peer in group:
-        if peer is target or peer.is_lost(now):
-            continue
-        health = peer.health
-        last_outcome_at = peer.replied_at
-        if not health.failures.is_latest_good:  # a hanging or ejected peer is silent because it is still broken
-            last_outcome_at = max(last_outcome_at, health.unanswered_at, health.ejected_until)
-        is_outdated = not health.failures.has_recovered and now - last_outcome_at > OUTDATED_SECONDS
-        yield Health() if is_outdated else health
+    peers = [peer.health for peer in group if peer is not target and not peer.is_lost(now)]
+    return target.health.is_outlier(peers, now)

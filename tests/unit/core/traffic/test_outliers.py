@@ -1,0 +1,24 @@
+"""The comparison of an instance's failures with those of its peers."""
+
+import pytest
+
+from meshq.core.traffic.outliers import OUTDATED_SECONDS, Health
+
+
+def record(health: Health, status: int, count: int, at: float) -> None:
+    for _ in range(count):
+        health.record_response(status, sent_at=at, seconds=0.0, now=at)
+
+
+@pytest.mark.parametrize("successes", [0, 1])
+@pytest.mark.parametrize(("age", "is_outlier"), [(OUTDATED_SECONDS - 1, False), (OUTDATED_SECONDS + 1, True)])
+def test_busy_peers_failures_protect_a_broken_instance_only_while_they_are_recent(
+    successes: int, age: float, is_outlier: bool
+) -> None:
+    peer = Health()
+    broken = Health()
+    record(peer, status=503, count=8, at=0)
+    record(peer, status=200, count=successes, at=age)
+    record(broken, status=500, count=10, at=age)
+
+    assert broken.is_outlier([peer], now=age) == is_outlier
