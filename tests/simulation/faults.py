@@ -105,7 +105,8 @@ async def overload(cluster: Cluster, rng: Random) -> None:
     if cluster.history.had({"overload"}):
         return
     slots = min(cluster.scenario.slots, SLOTS)
-    rate = OVERLOAD_FACTOR * max(1, len(cluster.list_ready("work"))) * slots / OVERLOAD_CALL_SECONDS
+    replicas = max(1, len(cluster.list_ready("work")), cluster.deployments["work"].desired)  # some may be restarting
+    rate = OVERLOAD_FACTOR * replicas * slots / OVERLOAD_CALL_SECONDS
     async with asyncio.TaskGroup() as calls:
         with cluster.record_period("overload"):
             for number in range(round(rate * OVERLOAD_SECONDS)):
