@@ -181,7 +181,7 @@ def _list_running_layers(
 ) -> _Layers:
     return [
         # Counts only attempts that start, and does so beforehand, in case one crashes this instance.
-        retries.count_attempt if source.ordered else None,
+        retries.record_attempt if source.ordered else None,
         # Below the waits, which have a span of their own.
         partial(trace, context.tracer) if context.tracer else None,
         # After admission, so that only running messages hold a download open.

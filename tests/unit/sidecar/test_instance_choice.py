@@ -315,6 +315,20 @@ async def test_failing_instance_loses_its_partitions_until_it_recovers(harness: 
     assert len(broken.app.requests) == len(KEYS) // 2
 
 
+async def test_later_event_waits_for_one_that_runs_on_an_instance_without_the_broker(harness: Harness) -> None:
+    pods = [await start(harness, seconds=30, **ORDERED) for _ in range(2)]
+    for _ in range(2):
+        await pods[0].publish("scanned", headers={"Meshq-Key": "a"})
+    await asyncio.sleep(2)
+    other, holder = sorted(pods, key=lambda pod: len(pod.app.requests))
+    other.app.respond_with(200)
+
+    with harness.faults.outage("broker", holder):
+        await harness.until(lambda: not holder.app.in_flight)
+        assert not other.app.requests
+        await harness.until(lambda: len(other.app.requests) == 2)
+
+
 async def test_slow_job_postpones_the_handover_instead_of_blocking_its_partition(harness: Harness) -> None:
     first = await start(harness, seconds=600, slots=16, MESHQ_APP_TIMEOUT="1h", **ORDERED)
     await send_ordered(first, rounds=1)

@@ -4,17 +4,21 @@ An ordered message is retried *in place*: it stays unacknowledged in this sideca
 copy carries its attempt number. The broker's delivery count cannot be used, because it includes requeues of messages
 that never started.
 
+An event has no record to show that it is running. If its instance loses the broker, the redelivery and then the next
+event with its key could overtake it. So a running event's checkpoint also serves as a lease.
+
 A *deferral* is a retry that the app requested with 429 and `Retry-After`, and does not count against the retry limit.
 """
 
 import asyncio
-from collections.abc import Awaitable
 from contextlib import suppress
+from typing import Self
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Requeue, RetryAfterDelay, SendToDeadLetters
+from meshq.core.job_updates import LEASE_MS
 from meshq.core.names import get_topic_service
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
@@ -29,6 +33,7 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 RETENTION_SECONDS = 2 * 24 * 3600
 """How long a checkpoint is stored after its attempt is due."""
+RENEWAL_INTERVAL_SECONDS = 1.0
 MAX_CHECKPOINT_BYTES = 16 * 1024
 MAX_LOCAL_CHECKPOINTS = 1000
 
@@ -43,6 +48,18 @@ class _Checkpoint(Struct, frozen=True, kw_only=True, array_like=True):
     deferrals: Count
     first_deferred_ms: Count
 
+    @classmethod
+    def from_request(cls, request: Request) -> Self:
+        """Return a checkpoint that is due at once."""
+        return cls(
+            attempt=request.attempt,
+            due_ms=0,
+            crash_count=request.crash_count,
+            retry_state=request.retry_state,
+            deferrals=request.durable.deferrals,
+            first_deferred_ms=request.durable.first_deferred_ms,
+        )
+
     def apply(self, request: Request) -> Request:
         crash_count = max(request.crash_count, self.crash_count)  # a job's record can also make it a suspect
         request = replace(request, attempt=self.attempt, crash_count=crash_count, retry_state=self.retry_state)
@@ -50,7 +67,7 @@ class _Checkpoint(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class OrderedRetries:
-    """The layers `resume` and `count_attempt` of one queue."""
+    """The layers `resume` and `record_attempt` of one queue."""
 
     def __init__(self, context: InboundContext) -> None:
         self._context = context
@@ -62,17 +79,12 @@ class OrderedRetries:
         if message.backoff_seconds:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
         is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
-        checkpoint = None
         if message.lease.may_have_checkpoint or is_from_other_major:
             # A job's record has its attempts too, and the job waits for that.
             if message.request.event and self._context.outages.should_await_checkpoints:
                 message.lease.lacks_store = True
                 return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
-            checkpoint = await self._load(message)
-        if checkpoint is not None and checkpoint.attempt >= message.request.attempt:
-            message = replace(message, request=checkpoint.apply(message.request))
-            remaining_ms = max(0, checkpoint.due_ms - self._context.clock.mesh_ms())
-            await wait_for_backoff(self._context, message, remaining_ms / 1000)
+            message = await self._wait_for_checkpoint(message)
         prior_attempts = message.request.counted_attempts - 1
         if prior_attempts >= max(DELIVERY_LIMIT, self._context.policy.retry_policy.attempts):
             detail = (
@@ -87,18 +99,46 @@ class OrderedRetries:
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
         if has_reached_app and isinstance(attempt.decision, RetryAfterDelay):
             # The message is still active, so it cannot be handed over before this is written.
-            await self._save(message, attempt.decision.request, attempt.decision.delay_seconds)
-        elif _is_repeated(message) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
+            retry = attempt.decision
+            await self._save(_get_name(message), _Checkpoint.from_request(retry.request), retry.delay_seconds)
+        elif self._may_have_checkpoint(message) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
             self._forget(message)
         return attempt
 
-    def count_attempt(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        """Count an attempt beforehand, in case it crashes this instance. A first delivery costs no write."""
-        request = message.request
-        has_job_record = message.source.holds_jobs and message.reply_to  # which counts crashes more precisely
-        if _is_repeated(message) and not has_job_record:
-            self._save(message, replace(request, attempt=request.attempt + 1), delay_seconds=0)
-        return inner(message)
+    async def _wait_for_checkpoint(self, message: Message) -> Message:
+        """Return the message's next attempt once it is due. An instance that still runs the message postpones that."""
+        awaited_until_ms = 0
+        while (checkpoint := await self._load(message)) and checkpoint.attempt >= message.request.attempt:
+            message = replace(message, request=checkpoint.apply(message.request))
+            now_ms = self._context.clock.mesh_ms()
+            if checkpoint.due_ms <= max(now_ms, awaited_until_ms):  # a purge ends the wait early
+                break
+            await wait_for_backoff(self._context, message, (checkpoint.due_ms - now_ms) / 1000)
+            awaited_until_ms = checkpoint.due_ms
+        return message
+
+    async def record_attempt(self, inner: Serve, message: Message) -> Attempt:
+        """Count an attempt beforehand, in case it crashes this instance. A brief first delivery costs no write."""
+        if message.source.holds_jobs and message.reply_to:  # a job's record does this more precisely
+            return await inner(message)
+        name = _get_name(message)
+        checkpoint = _Checkpoint.from_request(message.request)
+        if _is_repeated(message):
+            checkpoint = replace(checkpoint, attempt=checkpoint.attempt + 1)
+            self._save(name, checkpoint, delay_seconds=0)
+        renewal = self._context.tasks.start(self._renew_lease(name, checkpoint), "renew an ordered event's lease")
+        try:
+            return await inner(message)
+        finally:
+            renewal.cancel()
+
+    async def _renew_lease(self, name: str, checkpoint: _Checkpoint) -> None:
+        while True:
+            await asyncio.sleep(RENEWAL_INTERVAL_SECONDS)
+            self._save(name, checkpoint, delay_seconds=LEASE_MS // 1000)
+
+    def _may_have_checkpoint(self, message: Message) -> bool:
+        return _is_repeated(message) or _get_name(message) in self._local_checkpoints
 
     async def _load(self, message: Message) -> _Checkpoint | None:
         name = _get_name(message)
@@ -110,16 +150,8 @@ class OrderedRetries:
                 return max(checkpoint, local, key=lambda each: each.due_ms)
         return self._local_checkpoints.get(name)
 
-    def _save(self, message: Message, next_request: Request, delay_seconds: int) -> asyncio.Task[None]:
-        name = _get_name(message)
-        checkpoint = _Checkpoint(
-            attempt=next_request.attempt,
-            due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000,
-            crash_count=next_request.crash_count,
-            retry_state=next_request.retry_state,
-            deferrals=next_request.durable.deferrals,
-            first_deferred_ms=next_request.durable.first_deferred_ms,
-        )
+    def _save(self, name: str, checkpoint: _Checkpoint, delay_seconds: int) -> asyncio.Task[None]:
+        checkpoint = replace(checkpoint, due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000)
         self._local_checkpoints[name] = checkpoint
         if len(self._local_checkpoints) > MAX_LOCAL_CHECKPOINTS:
             del self._local_checkpoints[next(iter(self._local_checkpoints))]
