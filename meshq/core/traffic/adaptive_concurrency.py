@@ -227,7 +227,8 @@ class AdaptiveConcurrencyLimit:
         is_uncontended = self._is_uncontended(seconds)
         # One request too many adds only 1/n to the latency, so disproving an overload takes a stricter test.
         has_not_slowed = seconds <= (self._baseline_seconds or 0.0) * (1 + 0.5 / request.concurrency)
-        would_threshold_fit = 2 * timeout_fraction * self._overload_threshold <= request.concurrency
+        # One fast request among slow ones disproves nothing, so this uses the average.
+        would_threshold_fit = self._cost is not None and 2 * self._cost * self._overload_threshold <= 1
         if would_threshold_fit or (has_not_slowed and request.concurrency >= self._overload_threshold):
             self._overload_threshold = inf
         cutoff = request.started_at - OVERTAKING_MARGIN * seconds

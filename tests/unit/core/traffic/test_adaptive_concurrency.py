@@ -144,3 +144,16 @@ def test_first_call_timeout_drops_the_limit_to_one_only_for_a_serial_app(workers
         limiter.record_response(call, now=4 * (1 + index // workers), timeout=TIMEOUT)
     limiter.record_timeout(late_call, now=10, timeout=10)
     assert limiter.total_limit == expected_limit
+
+
+def test_few_fast_calls_do_not_lift_the_limit_of_an_overloaded_serial_app() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    first, second, late = [limiter.start(0, is_call=True) for _ in range(3)]
+    limiter.record_response(first, now=4, timeout=TIMEOUT)
+    limiter.record_response(second, now=8, timeout=TIMEOUT)
+    limiter.record_timeout(late, now=10, timeout=10)
+
+    for now in (10, 11):
+        limiter.record_response(limiter.start(now, is_call=True), now=now + 0.1, timeout=TIMEOUT)
+
+    assert limiter.total_limit == 1
