@@ -442,7 +442,7 @@ class QueueConsumer:
         original = self._by_fingerprint.get(lease.fingerprint)
         is_copy = lease.ack_if_settled()
         if not is_copy and original is not None:
-            is_copy = original.adopt(lease)
+            is_copy = original.adopt(lease, is_ordered=self._source.ordered)
         if is_copy:
             context.metrics.count("copy_dropped")
             return
@@ -471,7 +471,7 @@ class QueueConsumer:
             if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
                 self._requeue(message)
             elif not is_resumed:
-                is_resumed = message.lease.adopt(lease)
+                is_resumed = message.lease.adopt(lease, is_ordered=self._source.ordered)
         return is_resumed
 
     # --- running ------------------------------------------------------------------------------------------------------
@@ -496,6 +496,7 @@ class QueueConsumer:
 
     def _remove(self, lease: Lease) -> None:
         self._held.pop(lease, None)
+        lease.requeue_later_copies()
         if self._by_fingerprint.get(lease.fingerprint) is lease:
             del self._by_fingerprint[lease.fingerprint]
 

@@ -82,6 +82,7 @@ class Lease:
     """
 
     __slots__ = (
+        "_later_copies",
         "_on_inactive",
         "_settled",
         "abort",
@@ -112,6 +113,7 @@ class Lease:
         self.fingerprint = fingerprint
         self._settled = settled
         self._on_inactive = on_inactive
+        self._later_copies: tuple[Delivery, ...] = ()
         self.is_active = False
         """Whether the message is in flight or being settled."""
         self.was_active = False
@@ -145,6 +147,18 @@ class Lease:
         elif not self.delivery.can_settle:
             self._settled.add_lost_ack(self.fingerprint)
         self.delivery.ack()
+        for copy in self._take_later_copies():
+            copy.ack()
+
+    def requeue_later_copies(self) -> None:
+        """Return the copies that `adopt` has kept, unless they were acknowledged with the message."""
+        for copy in self._take_later_copies():
+            copy.requeue()
+
+    def _take_later_copies(self) -> tuple[Delivery, ...]:
+        copies = self._later_copies
+        self._later_copies = ()
+        return copies
 
     def ack_if_settled(self) -> bool:
         """Acknowledge a message that an earlier lease has settled. Return whether this is one."""
@@ -154,12 +168,16 @@ class Lease:
             self.ack()
         return is_settled
 
-    def adopt(self, other: "Lease") -> bool:
+    def adopt(self, other: "Lease", *, is_ordered: bool) -> bool:
         """Take over the delivery of `other` if it is this message's redelivery or copy. Return whether it is."""
         is_redelivery = other.delivery.redelivered and not self.delivery.can_settle
         if self.fingerprint != other.fingerprint or not (self.is_unique or is_redelivery):
             return False
-        self.delivery.ack()  # keep the newer one: the broker may have taken the older one back without notice
-        self.delivery = other.delivery
+        # The newer one must stay, because the broker may have taken the older one back without notice.
+        if is_ordered and self.delivery.can_settle:  # so must the older one, which has the position in the queue
+            self._later_copies += (other.delivery,)
+        else:
+            self.delivery.ack()
+            self.delivery = other.delivery
         self.may_have_checkpoint |= other.delivery.redelivered
         return True

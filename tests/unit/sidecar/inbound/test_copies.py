@@ -275,3 +275,23 @@ async def test_copy_of_a_running_job_frees_the_prefetch_even_if_it_is_requeued_r
         await peer.api("POST /v1/self/resume")
 
     assert [request.target for request in peer.app.requests] == ["/waiting"]
+
+
+async def test_late_copy_does_not_move_an_ordered_event_behind_later_ones(harness: Harness) -> None:
+    subscription = "a:paid@1=/:ordered"
+    first = await harness.start("orders", MESHQ_SUBSCRIBE=subscription)
+    shop = await harness.start_client("shop")
+    for number in "123":
+        await shop.publish("paid", headers={"Meshq-Key": "k", "X-Number": number})
+    publish_again(shop, shop.broker.published[1])
+    await harness.settle()
+    await first.kill()
+
+    second = harness.create("orders", app=True, MESHQ_SUBSCRIBE=subscription)
+    second.app.respond_with(200, after=0.1)
+    await second.app.start()
+    await second.start()
+    await asyncio.sleep(30)
+
+    assert [request.headers["X-Number"] for request in second.app.requests] == ["1", "2", "3"]
+    assert not any(row["ready"] or row["inFlight"] for row in (await harness.control("GET /v1/queues")).json())
