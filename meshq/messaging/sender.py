@@ -3,6 +3,7 @@
 A message is rejected early if the broker denies permission for its destination, or if its queue is too long.
 """
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -72,6 +73,8 @@ class Sender:
     """Returns whether an app is connected that can receive callbacks."""
     lacks_redis: Callable[[], bool] = lambda: False
     has_durable_queues: Callable[[], bool] = lambda: True
+    wait_for_cancellation: Callable[[str, str], Awaitable[None]] = lambda job_id, callee: asyncio.Future()
+    """Returns once a job is cancelled. A queued job has no holder that would send that result."""
     publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)

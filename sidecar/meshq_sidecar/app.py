@@ -271,6 +271,7 @@ class Sidecar:
             has_app=self.app.serving.is_set,
             lacks_redis=lambda: self._outages.lacks_redis,
             has_durable_queues=lambda: self._service_queues.has_durable_queues,
+            wait_for_cancellation=lambda job_id, callee: self._job_waits.wait_for_cancellation(job_id, callee),
         )
         self.watcher.on_change(self._activate_dependencies)
         if settings.access_log:

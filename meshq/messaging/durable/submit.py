@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.results import as_result_response, get_result_blob
+from meshq.core.delivery.results import as_result_response, get_result_blob, make_cancelled_result
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import without_headers_and_body
-from meshq.core.protocol.message import Arrival
+from meshq.core.protocol.message import Arrival, ErrorReply, Response
 from meshq.core.protocol.topology import work_destination
 from meshq.core.traffic.routing import check_destination_known, explain_unroutable
 from meshq.interfaces import BlobError
@@ -136,7 +136,7 @@ class JobSubmitter:
         wait_seconds: int,
     ) -> HttpResponse:
         """Return the job's result if it arrives within `wait_seconds`, and otherwise its receipt."""
-        reply_task = self._tasks.start(replies.get(), "wait for a result")
+        reply_task = self._tasks.start(self._receive_result(message, replies), "wait for a result")
         try:
             await asyncio.wait([send_task, reply_task], return_when=asyncio.FIRST_COMPLETED)
             # Only a confirmed job is awaited. A spooled job is forwarded later, when the reply queue may be gone.
@@ -157,6 +157,18 @@ class JobSubmitter:
                 stream = await self._sender.claim_check.open_result(blob, message.call.address.service, message.id)
                 return response._replace(stream=stream)
         return _build_receipt(message, Acceptance.CONFIRMED)  # the result's URL still works
+
+    async def _receive_result(self, message: OutboundCall, replies: ExpectedReplies) -> Response | ErrorReply:
+        reply = asyncio.ensure_future(replies.get())
+        cancellation = asyncio.ensure_future(
+            self._sender.wait_for_cancellation(message.id, message.call.address.service)
+        )
+        try:
+            await asyncio.wait([reply, cancellation], return_when=asyncio.FIRST_COMPLETED)
+            return reply.result() if reply.done() else make_cancelled_result(message.id)
+        finally:
+            reply.cancel()
+            cancellation.cancel()
 
 
 def _build_receipt(message: OutboundCall, acceptance: Acceptance | Problem) -> HttpResponse:

@@ -197,6 +197,14 @@ class SentJobs:
             record = replace(record, state=state, status=job.outcome.status)
         return replace(job, record=record, outcome=None) if record.is_finished else None
 
+    async def is_cancelled(self, job_id: str, callee: str) -> bool:
+        """Return whether a job is known to have been cancelled, which it is not during an outage."""
+        try:
+            record = await self._read_callee_record(job_id, callee)
+        except StoreUnavailableError:
+            return False
+        return record.state == JobState.CANCELLED
+
     async def search(self, query: JobQuery) -> JobListing:
         """List jobs, including those that this sidecar has only just accepted. Raises `StoreUnavailableError`."""
         await self._job_writer.write_history(query.service, self.service)

@@ -139,6 +139,14 @@ class JobWaits:
         job = self._withhold(child, job)
         return await self._read(request) if await child.parent.try_resume() else job
 
+    async def wait_for_cancellation(self, job_id: str, callee: str) -> None:
+        """Return once a job that is being submitted has been cancelled."""
+        with self._notifications.listen(job_id, wants_progress=False) as listener:
+            while True:
+                await self._notifications.wait(listener, callee, POLL_SECONDS)
+                if await self._jobs.is_cancelled(job_id, callee):
+                    return
+
     async def try_end_wait(self, request: JobRead) -> bool:
         """Return whether the job's parent may continue without the outcome. If not, it must ask again."""
         child = self._find_child(request)

@@ -33,6 +33,19 @@ async def test_waiters_on_any_instance_learn_of_the_end_at_once(harness: Harness
         assert ((await result).status, (await result).headers["Meshq-Job-State"]) == (status, state)
 
 
+async def test_waiting_submission_learns_at_once_that_its_queued_job_is_cancelled(harness: Harness) -> None:
+    await harness.start("ocr")
+    front = await harness.start_client("front")
+    submission = front.call("ocr", "POST /", headers={"Prefer": "respond-async, wait=60", "Meshq-Delay": "30s"})
+    await asyncio.sleep(2)
+    (listed,) = (await harness.control("GET /v1/jobs")).json()["jobs"]
+    await harness.control(f"DELETE /v1/jobs/{listed['id']}")
+
+    response = await asyncio.wait_for(submission, 0.1)
+
+    assert (response.status, response.headers["Meshq-Job-State"]) == (410, "cancelled")
+
+
 async def test_poll_covers_a_lost_notification(harness: Harness) -> None:
     await harness.start("ocr")
     front = await harness.start_client("front")
