@@ -81,7 +81,7 @@ class LoadReporter:
         slots = min(app_concurrency, admission.adaptive_call_limit)
         if admission.adaptive_limit.is_saturated:
             slots = min(slots, admission.adaptive_limit.job_limit)
-        slow_job_limit = admission.limit_during_slow_jobs
+        slow_job_limit = admission.prefetch.limit_during_slow_jobs
         return slots if slow_job_limit is None else min(slots, slow_job_limit)
 
     def _collect_inbound_stats(self) -> dict[str, InboundStats]:

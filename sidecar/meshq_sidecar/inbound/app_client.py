@@ -117,7 +117,7 @@ class AppClient:
         done = asyncio.get_running_loop().create_future()
         started_at = self._clock.monotonic()
         lease = message.lease
-        app_request = _AppRequest(message, done, self._admission.get_timeout(message))
+        app_request = _AppRequest(message, done, self._admission.timeouts.get(message))
         self._open_requests.add(app_request, message.source.topic, is_call=message.call is not None)
         try:
             lease.abort = self._send(app_request)

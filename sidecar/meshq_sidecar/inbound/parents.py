@@ -132,7 +132,7 @@ class Parent:
         self._held_request_count = 0
         self._resume_lock = asyncio.Lock()
         self._extender: asyncio.Task[None] | None = None
-        self._timeout = context.admission.get_attempt_timeout(slot.message, slot.started_at)
+        self._timeout = context.admission.timeouts.get_extensible(slot.message, slot.started_at)
 
     @property
     def is_aborted(self) -> bool:

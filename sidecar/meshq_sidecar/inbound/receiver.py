@@ -19,7 +19,7 @@ from meshq.settings import Settings
 from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.calls.direct import DirectRequests
 from meshq_sidecar.inbound.calls.receiver import CallReceiver
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
@@ -132,8 +132,8 @@ class Receiver:
         for message, started_at in attempts:
             if message.request.id != message_id or started_at is None:
                 continue
-            if message.source.find_timeout(message.request, self.admission.timeouts) is None:
-                self.admission.get_attempt_timeout(message, started_at).restart(self._context.clock.monotonic())
+            if self.admission.timeouts.find_configured(message) is None:
+                self.admission.timeouts.get_extensible(message, started_at).restart(self._context.clock.monotonic())
 
     def list_messages(self) -> Iterator[LocalMessage]:
         for call, message in self.list_calls():

@@ -22,7 +22,7 @@ from meshq.core.protocol.declarations import (
 )
 from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.queue_depths import NO_QUEUE
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.queue_source import QueueSource
 

@@ -16,7 +16,7 @@ from meshq.core.protocol.job_ids import is_job_between
 from meshq.interfaces import Registry, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.jobs import cancel_jobs, iter_job_pages
 from meshq.messaging.queue_depths import get_limited_scope
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.layers.jobs import JobTracker

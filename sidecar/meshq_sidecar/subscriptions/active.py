@@ -30,7 +30,7 @@ from meshq.core.subscriptions.routing import EventRoutes, EventSplitter
 from meshq.interfaces import Broker
 from meshq.messaging.interop.formats import create_format
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.subscriptions.replay import ReplayCopier

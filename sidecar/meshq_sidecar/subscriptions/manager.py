@@ -27,7 +27,7 @@ from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnava
 from meshq.messaging.directory import SnapshotSource
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.tasks import run_with_timeout, wait_for_event
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.subscriptions import views
 from meshq_sidecar.subscriptions.active import (

@@ -1,4 +1,4 @@
-"""The admission controller, which decides how many messages this instance fetches and runs.
+"""The admission controller, which decides which messages this instance runs. `PrefetchPlan` decides what it fetches.
 
 A job or an event needs a *slot*, one of the app's concurrent requests. It calls `request_slot`, waits if necessary,
 runs, and releases the slot, whereupon its outcome adjusts the limits. Request-reply calls take the same slots through
@@ -23,16 +23,12 @@ A message that has timed out is *overdue*, and keeps its slot until the app ends
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, Self
+from typing import Self
 
 from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import (
-    DEFAULT_APP_TIMEOUT_SECONDS,
     LONG_JOB_SECONDS,
-    MAX_APP_TIMEOUT_SECONDS,
-    MAX_CALL_TIMEOUT_SECONDS,
     AppTimeouts,
-    AttemptTimeout,
 )
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
@@ -40,43 +36,28 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit, RunningRequest
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.core.traffic.memory_budget import MemoryBudget
-from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
+from meshq.interfaces import Broker, BrokerState, Clock, Metrics
 from meshq.runtime.tasks import resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
 from meshq_sidecar.inbound.admission.circuit_breaker import CircuitBreaker, CircuitState, HealthyPeerCheck
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.admission.limits import (
-    MAX_PREFETCH,
     SLOW_JOB_SECONDS,
     CapacityThrottle,
     ServiceTime,
-    compute_prefetch,
-    should_resubscribe,
 )
 from meshq_sidecar.inbound.admission.memory import CallMemory, IntakeMemory
 from meshq_sidecar.inbound.admission.open_requests import OpenRequests
 from meshq_sidecar.inbound.admission.parking import ParkingBudget
+from meshq_sidecar.inbound.admission.prefetch import PrefetchPlan
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+from meshq_sidecar.inbound.admission.timeouts import MessageTimeouts
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
-from meshq_sidecar.inbound.queue_source import QueueSource
 
 _TIMEOUT = RequestFailure(FailureKind.TIMEOUT, "the attempt is overdue")
-
-
-class Prefetch(NamedTuple):
-    """How a queue is to be consumed. Its consumer resubscribes when this changes."""
-
-    limit: int
-    """0 if the queue must not be consumed."""
-    generation: int = 0
-    """Incremented to make the consumer resubscribe even if `limit` is unchanged.
-
-    RabbitMQ counts an unacknowledged message only toward the prefetch of the consumer that fetched it. So a new
-    consumer has its whole prefetch available, although earlier jobs are still running.
-    """
 
 
 class Slot:
@@ -112,6 +93,11 @@ class Slot:
         """How long the job has waited for its children."""
         self.on_release: Callable[[], None] | None = None
 
+    @property
+    def working_since(self) -> float:
+        """The monotonic time of the start, postponed by the time for which the job was parked."""
+        return self.started_at + self.parked_seconds
+
     def __enter__(self) -> Self:
         return self
 
@@ -120,9 +106,9 @@ class Slot:
 
 
 class Admission:
-    """Decides how many messages this instance fetches and runs, and knows the reason.
+    """Decides which message gets a slot, and knows why the others wait.
 
-    Consumers follow its decisions through `on_change`.
+    Consumers follow its state and its `prefetch` through `on_change`.
     """
 
     def __init__(
@@ -146,8 +132,9 @@ class Admission:
         self._is_max_open_configured = settings.app_max_open is not None
         self._has_local_scaling_policy = is_autoscaled
         self._has_scaling_policy = is_autoscaled
-        self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
-        self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
+        app_timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
+        self.consumer_timeouts = ConsumerTimeoutCheck(broker, app_timeouts, settings.broker_consumer_timeout)
+        self.timeouts = MessageTimeouts(app_timeouts, self.consumer_timeouts)
         self.slots = ConcurrencyLimiter(concurrency, settings.max_open)
         self.open_requests = OpenRequests(clock)
         self.capacity = CapacityThrottle(concurrency, self._update)
@@ -165,7 +152,7 @@ class Admission:
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots, clock)
-        self._durable_prefetch = compute_prefetch(concurrency, service_time_seconds=None)
+        self.prefetch = PrefetchPlan(self, clock, self._service_time, concurrency)
         self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
         self._suspect_line: OrderedDict[Slot, None] = OrderedDict()
         """A *suspect* is a message that was in flight during a crash. Suspects run one at a time, to isolate the cause."""
@@ -173,25 +160,13 @@ class Admission:
         self._overdue: set[Slot] = set()
         self._has_had_overdue_job = False
         self._running_suspect: Slot | None = None
-        self._trial: Slot | None = None
+        self.trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
-        self._slow_jobs: dict[Slot, Delivery] = {}
-        """The long jobs (see `LONG_JOB_SECONDS`) that have been running for `SLOW_JOB_SECONDS`.
-
-        Each has its latest delivery, because a redelivery occupies the prefetch until the consumers resubscribe.
-        """
-        self._prefetch_generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
         self._parking_budget = ParkingBudget(self.slots.max_open, self.memory.max_bytes)
-        self._parked_in_prefetch: set[Slot] = set()
-        """The parked jobs that count toward the prefetch of the current consumers."""
-        self._outside_prefetch: dict[Slot, Delivery] = {}
-        """The deliveries whose consumers were replaced for their sake. A redelivery is within the prefetch again."""
         self._resuming_line: OrderedDict[Slot, asyncio.Future[None]] = OrderedDict()
         """The parked jobs that need a slot again. They go ahead of new messages."""
-        self.limit_during_slow_jobs: int | None = None
-        """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
         self._can_consume = False
         broker.on_state_change(self._on_broker_state)
@@ -235,14 +210,13 @@ class Admission:
         try:
             while True:
                 await self._service_time.wait_for_sample()
-                self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
+                self._service_time.sample(has_long_jobs=self.prefetch.has_long_jobs)
                 self.memory.tick()
                 self.adaptive_limit.find_idle_calls(self._clock.monotonic())
                 if not self.slots.in_flight:
                     self._forget_overload()
                 self._report_running_attempts()
-                is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
-                self._update_slow_jobs(may_lift_limit=not is_app_slow)
+                self.prefetch.on_sample()
                 self._update()
         finally:
             self.circuit_breaker.cancel_timers()
@@ -250,7 +224,7 @@ class Admission:
     def _report_running_attempts(self) -> None:
         now = self._clock.monotonic()
         for slot in self.list_running():
-            self.circuit_breaker.on_attempt_running(now - slot.started_at, is_trial=slot is self._trial)
+            self.circuit_breaker.on_attempt_running(now - slot.started_at, is_trial=slot is self.trial)
 
     def _forget_overload(self) -> None:
         if self._is_concurrency_configured:
@@ -307,7 +281,7 @@ class Admission:
             return AdmissionStatus(
                 reason=AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit
             )
-        if self.limit_during_slow_jobs is not None and len(self._slow_jobs) >= self.limit_during_slow_jobs:
+        if self.prefetch.is_used_up_by_slow_jobs:
             return AdmissionStatus(reason=AdmissionReason.LONG_JOBS, limit=lowest.limit)
         return lowest
 
@@ -357,37 +331,10 @@ class Admission:
         cutoff = self._clock.monotonic() - seconds
         return any(slot.message.source.queue == queue and slot.started_at < cutoff for slot in self._running)
 
-    def get_prefetch(self, source: QueueSource) -> Prefetch:
-        """Return how a durable queue is to be consumed, as long as its memory budget has room."""
-        # The largest prefetch is used where no other instance could take the waiting messages.
-        fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
-        if source.holds_results:  # results do not depend on the app, and a draining app may be waiting for one
-            return Prefetch(fixed_limit)
-        if self.consumer_timeouts.report_if_too_short(source) or not self._is_taking_messages():
-            return Prefetch(limit=0)
-        if source.is_shared:
-            return Prefetch(self._get_shared_prefetch(), self._prefetch_generation)
-        if source.ordered:
-            # The same for all instances: a consumer that fetches only some of its predecessor's requeued messages would
-            # requeue them behind the others.
-            return Prefetch(MAX_PREFETCH)
-        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
-            return Prefetch(limit=1)
-        return Prefetch(fixed_limit)
-
-    def _get_shared_prefetch(self) -> int:
-        limit = self._durable_prefetch
-        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
-            limit = 0 if self._trial in self._slow_jobs else 1
-        if self.limit_during_slow_jobs is not None:
-            # No message should wait behind a slow job while another instance is idle.
-            limit = min(limit, max(0, self.limit_during_slow_jobs - len(self._slow_jobs)))
-        return limit
-
     def request_slot(self, message: Message) -> Slot:
         """Grant a slot to a durable message, put it in the waiting line, or refuse it if the app takes no messages."""
-        slot = Slot(self, message, message.source.find_timeout(message.request, self.timeouts) or LONG_JOB_SECONDS)
-        if not self._is_taking_messages():
+        slot = Slot(self, message, self.timeouts.find_configured(message) or LONG_JOB_SECONDS)
+        if not self.is_taking_messages:
             return slot
         is_suspect = message.request.crash_count > 0
         line = self._suspect_line if is_suspect else self._waiting_line
@@ -404,11 +351,12 @@ class Admission:
 
     def list_admitted(self) -> set[Lease]:
         """Return the messages that have a slot, unless the app has since lowered its capacity below their number."""
-        if not self._is_taking_messages() or len(self._running) - len(self.parked) > self.capacity.current_capacity:
+        if not self.is_taking_messages or len(self._running) - len(self.parked) > self.capacity.current_capacity:
             return set()
         return {slot.message.lease for slot in self._running}
 
-    def _is_taking_messages(self) -> bool:
+    @property
+    def is_taking_messages(self) -> bool:
         return (
             not self.stop_reason
             and self.capacity.current_capacity > 0
@@ -417,7 +365,7 @@ class Admission:
         )
 
     def _may_grant(self) -> bool:
-        return self.adaptive_limit.has_capacity and self._trial is None
+        return self.adaptive_limit.has_capacity and self.trial is None
 
     def _grant_next(self) -> bool:
         """Grant a slot to the next waiting message, or skip a cancelled one. Return False if none may start."""
@@ -441,33 +389,7 @@ class Admission:
         if slot.message.request.crash_count:
             self._running_suspect = slot
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
-            self._trial = slot
-
-    # --- timeouts -----------------------------------------------------------------------------------------------------
-
-    def get_timeout(self, message: Message) -> float:
-        """Return the seconds that the app has for a message, unless its `AttemptTimeout` extends them."""
-        request = message.request
-        configured = message.source.find_timeout(request, self.timeouts)
-        if message.call is None:  # `consumer_timeouts` has checked it
-            return configured or DEFAULT_APP_TIMEOUT_SECONDS
-        default = MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else DEFAULT_APP_TIMEOUT_SECONDS
-        return min(configured or default, self._get_max_attempt_seconds(message))
-
-    def get_attempt_timeout(self, message: Message, started_at: float) -> AttemptTimeout:
-        """Return a running attempt's timeout, in order to extend it. Few attempts do, so it is created on demand."""
-        lease = message.lease
-        if lease.timeout is None:
-            lease.timeout = AttemptTimeout(
-                started_at, self.get_timeout(message), self._get_max_attempt_seconds(message)
-            )
-        return lease.timeout
-
-    def _get_max_attempt_seconds(self, message: Message) -> float:
-        if message.call is None:
-            return self.consumer_timeouts.get_max_attempt_seconds(message.source)
-        can_be_cancelled = message.request.call.needs_grant or message.request.is_direct
-        return MAX_APP_TIMEOUT_SECONDS if can_be_cancelled else MAX_CALL_TIMEOUT_SECONDS
+            self.trial = slot
 
     def mark_overdue(self, lease: Lease) -> None:
         """Count a running message's timeout now, because the app may never end the attempt."""
@@ -484,12 +406,8 @@ class Admission:
 
     def park(self, slot: Slot) -> None:
         """Free a running job's slot and its share of the prefetch. Repeat this while it waits, in case of a redelivery."""
-        is_outside_prefetch = self._outside_prefetch.get(slot) is slot.message.lease.delivery
-        if slot in self.parked and (is_outside_prefetch or slot in self._parked_in_prefetch):
+        if slot in self.parked and self.prefetch.is_following(slot):
             return
-        if not is_outside_prefetch:
-            self._outside_prefetch.pop(slot, None)
-            self._parked_in_prefetch.add(slot)
         if slot not in self.parked:
             self.parked[slot] = self._clock.monotonic()
             self._parking_budget.add(slot.message.request)
@@ -498,8 +416,7 @@ class Admission:
             self.adaptive_limit.discard(slot.measurement)
             slot.measurement = None
             self.slots.release()
-        if slot in self._slow_jobs:
-            self._update_slow_jobs(may_lift_limit=False)
+        self.prefetch.on_parked(slot)
         self._update()
 
     async def unpark(self, slot: Slot) -> None:
@@ -525,8 +442,8 @@ class Admission:
     def _take_slot_back(self, slot: Slot) -> None:
         slot.parked_seconds += self._clock.monotonic() - self.parked.pop(slot)
         self._parking_budget.remove(slot.message.request)
-        self._parked_in_prefetch.discard(slot)
-        slot.measurement = self.adaptive_limit.start(slot.started_at + slot.parked_seconds, is_call=False)
+        self.prefetch.on_unparked(slot)
+        slot.measurement = self.adaptive_limit.start(slot.working_since, is_call=False)
         self.slots.acquire()
         if (waiter := self._resuming_line.pop(slot, None)) is not None:
             resolve_future(waiter, result=None)
@@ -548,15 +465,13 @@ class Admission:
         del self._running[slot]
         if slot in self.parked:
             self._take_slot_back(slot)
-        if self._outside_prefetch:
-            self._outside_prefetch.pop(slot, None)
         if slot.on_release is not None:
             slot.on_release()
         self._end_isolation(slot)
         slot.message.lease.timeout = None
         self._learn_from_outcome(slot)
-        if slot in self._slow_jobs:
-            self._on_slow_job_end()
+        if self.prefetch.on_release(slot):
+            self._update()
         self.slots.release()
         if self._overdue:
             self._overdue.discard(slot)
@@ -590,63 +505,24 @@ class Admission:
         if self._has_scaling_policy and self.adaptive_call_limit != self.slots.limit:
             self._apply_concurrency_limit()
 
-    def _on_slow_job_end(self) -> None:
-        # Resubscribing is expensive, so it waits for the next sample in `run`, unless the prefetch is 0, which has
-        # stopped the shared queues' consumers, or no long job remains, so that there may be no next sample.
-        remaining_prefetch = (self.limit_during_slow_jobs or 0) - len(self._slow_jobs)
-        if remaining_prefetch <= 0 or not self._get_long_jobs():
-            self._update_slow_jobs(may_lift_limit=False)
-            self._update()
-
     def _end_isolation(self, slot: Slot) -> None:
         """If the message was the running suspect or the trial, let the next one start."""
         if self._running_suspect is slot:
             self._running_suspect = None
-        if self._trial is slot:
-            self._trial = None
+        if self.trial is slot:
+            self.trial = None
 
     def _on_circuit_change(self) -> None:
         if self.circuit_breaker.state is not CircuitState.HALF_OPEN:
-            self._trial = None
+            self.trial = None
         self._update()
-
-    def _get_long_jobs(self) -> list[Slot]:
-        """Return the running messages that have a long timeout or have run for long, and are not parked."""
-        cutoff = self._clock.monotonic() - LONG_JOB_SECONDS
-        return [
-            slot
-            for slot in self._running
-            if slot not in self.parked
-            and (slot.timeout > LONG_JOB_SECONDS or slot.started_at + slot.parked_seconds < cutoff)
-        ]
-
-    def _update_slow_jobs(self, *, may_lift_limit: bool) -> None:
-        """Update `_slow_jobs` and `limit_during_slow_jobs`.
-
-        Args:
-            may_lift_limit: Whether to remove the limit if no slow job remains. True if a new sample shows a fast app.
-        """
-        cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
-        slow_jobs = {
-            slot: slot.message.lease.delivery
-            for slot in self._get_long_jobs()
-            if slot.started_at + slot.parked_seconds <= cutoff
-        }
-        limit = None
-        # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
-        if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
-            limit = max(1, min(self.adaptive_limit.job_limit, self.slots.limit))
-        if (slow_jobs, limit) != (self._slow_jobs, self.limit_during_slow_jobs):
-            self._slow_jobs = slow_jobs
-            self.limit_during_slow_jobs = limit
-            self._prefetch_generation += 1
 
     def _update(self) -> None:
         """Recompute the limits and the prefetch after any input has changed, and notify the consumers."""
-        if not self._is_taking_messages():
+        if not self.is_taking_messages:
             self._refuse_waiting_slots()
         self._apply_concurrency_limit()
-        self._update_prefetch()
+        self.prefetch.update()
         for listener in self._listeners:
             listener()
 
@@ -665,17 +541,3 @@ class Admission:
         self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
         is_open = not self.stop_reason and capacity > 0
         self.call_line.configure(is_open, self._service_time.seconds)
-
-    def _update_prefetch(self) -> None:
-        capacity = self.capacity.current_capacity
-        seconds = self._service_time.seconds or 0.0
-        desired = min(compute_prefetch(capacity, self._service_time.seconds), self.memory.max_prefetch)
-        maximum = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
-        if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
-            self._durable_prefetch = desired
-        # Once parked jobs fill half of the prefetch, the consumers resubscribe, which makes room for the children.
-        prefetch = min(self._get_shared_prefetch(), self.memory.max_prefetch)
-        if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= prefetch:
-            self._outside_prefetch |= {slot: slot.message.lease.delivery for slot in self._parked_in_prefetch}
-            self._parked_in_prefetch.clear()
-            self._prefetch_generation += 1

@@ -107,7 +107,7 @@ class DeduplicateCalls:
             return False
         if not completes_key(response.status, durable=False):
             return False
-        grace_seconds = self._context.admission.get_timeout(message)
+        grace_seconds = self._context.admission.timeouts.get(message)
         recorder = ResponseRecorder(response, max_bytes, self._recording_memory, grace_seconds, store)
         attempt.outcome = response._replace(stream=recorder.forwarded_body)
         return True

@@ -192,7 +192,7 @@ class StoredBodies:
         """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
         if stream.length is not None and stream.length > self._max_stream_body:
             raise _ResponseTooLargeError
-        timeout = self._admission.get_timeout(message)
+        timeout = self._admission.timeouts.get(message)
         buffered: list[bytes] = []
         async with aclosing(read_paced(stream, timeout, self._max_body)) as chunks:
             while (stream.length or stream.read_bytes) <= self._max_body:

@@ -30,7 +30,7 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     await _wait_until_app_has_capacity(context, message)
     # A long job's duplicate is retried later, instead of occupying the prefetch until the original has finished. The
     # original may also be a parked parent, whose timeout has stopped, and whose children need that prefetch.
-    timeout = source.find_timeout(request, context.admission.timeouts) or LONG_JOB_SECONDS
+    timeout = context.admission.timeouts.find_configured(message) or LONG_JOB_SECONDS
     is_long_job = timeout > LONG_JOB_SECONDS or bool(context.admission.parked)
     result = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
     if isinstance(result, Problem):

@@ -1,0 +1,10 @@
+"""Consumes the durable queues as far as admission allows, and runs each message in a task of its own.
+
+    manager.py   DurableConsumers  Which queues are consumed
+    base.py      QueueConsumer     Which deliveries become messages, and their tasks
+    shared.py    SharedConsumer    When to resubscribe, and which messages to leave to other instances
+    ordered.py   OrderedConsumer   When to give up a queue whose order must be kept
+    results.py   ResultConsumer    How the results of this service's own jobs are stored
+
+`admission.prefetch.PrefetchPlan` decides how many messages each consumer fetches.
+"""

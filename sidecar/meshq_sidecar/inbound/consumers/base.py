@@ -1,0 +1,236 @@
+"""Holds the messages that one consumer has fetched, and runs each in a task of its own.
+
+Each fetched message has a `Lease`, which wraps its delivery. The message is *waiting* until it goes to the app or is
+being settled, and then *active*. Only waiting messages can be requeued. A redelivery or a duplicate is recognized by its
+*fingerprint*, and joins the existing lease instead of running again.
+
+A consumer *yields* by leaving its queue to other instances for a moment (docs/internals/routing.md).
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+
+from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY
+from meshq.interfaces import ConsumerHandle, Delivery
+from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
+from meshq_sidecar.inbound.admission.prefetch import Prefetch
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.decode import DecodedRequest, build_message, decode_or_settle, normalize_request
+from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
+from meshq_sidecar.inbound.message import Message, Serve
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+YIELD_SECONDS = 1.0
+"""The minimum duration of a yield, which lets the broker turn to another consumer."""
+
+
+class QueueConsumer(ABC):
+    """The consumer of one durable queue. A subclass decides when to subscribe, and what to requeue."""
+
+    def __init__(self, context: InboundContext, settled: SettledMessages, source: QueueSource) -> None:
+        self._context = context
+        self._settled = settled
+        self.source = source
+        self._serve: Serve | None = None
+        """Delivers and settles one message. None while the consumer is stopped."""
+        self._memory = context.admission.memory
+        self._subscription: ConsumerHandle | None = None
+        self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
+        """The unsettled messages, in arrival order, each with its task. During a handover, a waiting one has none."""
+        self._by_fingerprint: dict[int, Lease] = {}
+        self._is_yielding = False
+        self._balancing_tasks = BackgroundTasks()
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self._subscription is not None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._held
+
+    @property
+    def is_obsolete(self) -> bool:
+        return self._serve is None and self.is_idle
+
+    def start(self, source: QueueSource, serve: Serve) -> None:
+        self.source = source
+        self._serve = serve
+        self.reconcile()
+
+    def stop(self) -> None:
+        self._serve = None
+        self.reconcile()
+
+    def list_waiting(self) -> list[Message]:
+        return [message for message, _ in self._held.values() if not message.lease.is_active]
+
+    async def wait_until_idle(self) -> None:
+        while tasks := self._list_unfinished_tasks():
+            await asyncio.wait(tasks)
+
+    def _list_unfinished_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for _, task in self._held.values() if task is not None and not task.done()]
+
+    async def close(self) -> None:
+        """Cancel all tasks. The broker requeues their messages when the connection closes."""
+        self._serve = None
+        self._unsubscribe()
+        await self._close_background_tasks()
+        tasks = self._list_unfinished_tasks()
+        for task in tasks:
+            task.cancel()
+        self._held.clear()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _close_background_tasks(self) -> None:
+        await self._balancing_tasks.close()
+
+    # --- subscribing --------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def reconcile(self) -> None:
+        """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
+
+    def reroute(self) -> None:
+        """Requeue the waiting messages that an earlier traffic split may have assigned to this instance."""
+        if self.source.split_queues:
+            for message in self.list_waiting():
+                self._requeue(message)
+
+    def _should_consume(self) -> bool:
+        return self._serve is not None and not self._is_yielding and self._context.releases.may_consume(self.source)
+
+    def _get_prefetch(self) -> Prefetch:
+        return self._context.admission.prefetch.get(self.source) if self._should_consume() else Prefetch(limit=0)
+
+    def _list_expiring(self) -> list[Message]:
+        """Return the waiting messages that could no longer finish within the broker's consumer timeout."""
+        cutoff = self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
+        return [message for message in self.list_waiting() if message.received_at < cutoff]
+
+    def _set_yielding(self, *, is_yielding: bool) -> None:
+        self._is_yielding = is_yielding
+        self.reconcile()
+
+    def _subscribe(self, prefetch: int) -> None:
+        self._subscription = self._context.broker.subscribe(
+            self.source.queue, prefetch, self._on_delivery, in_order=self.source.ordered
+        )
+
+    def _unsubscribe(self) -> None:
+        if self._subscription is not None:
+            self._subscription.cancel()
+            self._subscription = None
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        # Retries and replayed dead letters return to this queue.
+        delivery.queue = self.source.retry_queue or self.source.forwarded_from_queue or delivery.queue
+        # Without a subscription, the message was in transit when the consumer was cancelled.
+        self._receive(delivery, can_accept=self.is_subscribed and self._try_reserve_memory(delivery))
+
+    def _try_reserve_memory(self, delivery: Delivery) -> bool:
+        return self._memory.try_reserve(delivery, BODY_COPIES_IN_MEMORY)
+
+    def _receive(self, delivery: Delivery, *, can_accept: bool) -> None:
+        """Handle a delivery. `can_accept` is False if the consumer has unsubscribed or is out of memory."""
+        if decoded := decode_or_settle(self._context, self.source, delivery, can_accept):
+            assert isinstance(decoded, DecodedRequest)  # only a results queue yields results
+            self._receive_request(delivery, decoded, can_accept=can_accept)
+
+    def _receive_request(self, delivery: Delivery, decoded: DecodedRequest, *, can_accept: bool) -> None:
+        """Accept or requeue a request, unless it duplicates a known message."""
+        context = self._context
+        request = normalize_request(context, delivery, decoded.request)
+        lease = Lease(
+            delivery=delivery,
+            attempt_key=request.attempt_key,
+            fingerprint=get_fingerprint(self.source.queue, delivery, request.attempt_key),
+            is_unique=not request.durable.may_recur and request.native is None,
+            settled=self._settled,
+            on_inactive=self._on_message_inactive,
+        )
+        if delivery.redelivered and self._try_resume_lease(lease):
+            return
+        if self._try_absorb_copy(lease):
+            context.metrics.count("copy_dropped")
+            return
+        if lease.is_unique:
+            self._by_fingerprint[lease.fingerprint] = lease
+        message = build_message(context, self.source, lease, request, decoded.selector)
+        self._held[lease] = message, None
+        if can_accept:
+            self._accept(message)
+        else:
+            self._requeue(message)
+
+    def _try_resume_lease(self, lease: Lease) -> bool:
+        """Hand a redelivery to the lease that has started its message. Return whether there is one."""
+        self._context.metrics.count("redelivered")
+        is_resumed = False
+        disconnected = [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]
+        for message in disconnected:
+            if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
+                self._requeue(message)
+            elif not is_resumed:
+                is_resumed = message.lease.adopt(lease, is_ordered=self.source.ordered)
+        return is_resumed
+
+    def _try_absorb_copy(self, lease: Lease) -> bool:
+        """Acknowledge the copy of a settled message, or hand that of a held one to its lease. Return whether it is one."""
+        if lease.ack_if_settled():
+            return True
+        original = self._by_fingerprint.get(lease.fingerprint)
+        return original is not None and original.adopt(lease, is_ordered=self.source.ordered)
+
+    @abstractmethod
+    def _accept(self, message: Message) -> None:
+        """Take on a new message, which is held but has no task yet."""
+
+    @abstractmethod
+    def _on_message_inactive(self) -> None:
+        """React to a message that has been settled, or that is waiting again."""
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def _start(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
+        task = asyncio.get_running_loop().create_task(self._run(message, handle), name="deliver a message")
+        self._held[message.lease] = message, task
+
+    async def _run(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
+        try:
+            await handle(message)
+        except asyncio.CancelledError:  # not raised again: the task would keep the traceback, and so the body, alive
+            return
+        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+            self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error, message)
+        self._remove(message.lease)
+        self._on_message_inactive()
+
+    def _remove(self, lease: Lease) -> None:
+        self._held.pop(lease, None)
+        lease.requeue_later_copies()
+        if self._by_fingerprint.get(lease.fingerprint) is lease:
+            del self._by_fingerprint[lease.fingerprint]
+
+    def _cancel_task(self, message: Message) -> None:
+        _, task = self._held[message.lease]
+        if task is not None:
+            task.cancel()
+            self._held[message.lease] = message, None
+
+    def _requeue(self, message: Message) -> None:
+        """Return a waiting message to its queue, which does not count as an attempt."""
+        self._cancel_task(message)
+        self._remove(message.lease)
+        if not self._context.settlement.try_requeue(message):
+            message.lease.activate()
+            self._start(message, self._republish)
+
+    async def _republish(self, message: Message) -> None:
+        await self._context.settlement.republish(message, message.request)
+        message.lease.ack()
