@@ -165,7 +165,10 @@ class Waiting(WireStruct, frozen=True, kw_only=True, tag="waiting"):
 
 
 class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
-    """The instance has briefly reserved capacity for `count` of the caller's waiting calls."""
+    """The instance has briefly reserved capacity for `count` of the caller's waiting calls.
+
+    The caller responds with `Waiting`, also if `count` is 0.
+    """
 
     from_caller: ClassVar[bool] = False
     service: ServiceId

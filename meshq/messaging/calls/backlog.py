@@ -30,12 +30,19 @@ from meshq.runtime.tasks import noop
 
 MAX_QUEUED_CALLS = 128
 """How many calls one caller keeps in one queue. A queued call costs several times as much as a direct one."""
+MAX_REPEATED_REPORTS = 3
+"""How many instances get an unchanged report in each `WAITING_REPEAT_SECONDS`.
+
+An instance keeps a report until its offer. Repeating it only covers a lost frame, and shows whether the instance is alive.
+"""
 
 
 class _RoomRequest(NamedTuple):
     """The last `Waiting` frame to an instance."""
 
     priority: int
+    reply_to: str
+    """The address to which the instance will send its offer."""
     sent_at: float
 
 
@@ -53,6 +60,7 @@ class Backlog:
         self._timers = timers
         self.lines: dict[LineKey, WaitingLine] = {}
         self._requests: dict[Target, _RoomRequest] = {}
+        self._repeat_due_at = 0.0
         self._is_update_scheduled = False
 
     @contextmanager
@@ -105,6 +113,7 @@ class Backlog:
     def tick(self) -> None:
         """Repeat the requests for room, and wake the calls that should no longer wait for their instances."""
         self._update()
+        self._repeat_reports(self._clock.monotonic())
         for line in self.lines.values():
             if self._is_snapshot_stale:
                 self._check_for_stopped_version(line)
@@ -278,7 +287,7 @@ class Backlog:
     # --- offers -------------------------------------------------------------------------------------------------------
 
     def _request_room(self, now: float) -> None:
-        """Report the overflow to each instance for which it has changed, or which may have missed the last report."""
+        """Report the overflow to each instance for which it has changed."""
         priorities: dict[Target, int] = {}
         for line in self.lines.values():
             if line.wants_room(now):
@@ -289,16 +298,25 @@ class Backlog:
             self._send_waiting(target, now)
         for target, priority in priorities.items():
             last = self._requests.get(target)
-            if last is None or last.priority != priority or now >= last.sent_at + WAITING_REPEAT_SECONDS:
+            if last is None or last.priority != priority or last.reply_to != self._sender.broker.reply_to:
                 self._send_waiting(target, now)
+
+    def _repeat_reports(self, now: float) -> None:
+        """Repeat the oldest reports. An instance that then stays silent is pinged."""
+        if now < self._repeat_due_at:
+            return
+        due = [target for target, last in self._requests.items() if now >= last.sent_at + WAITING_REPEAT_SECONDS]
+        for target in sorted(due, key=lambda each: self._requests[each].sent_at)[:MAX_REPEATED_REPORTS]:
+            self._repeat_due_at = now + WAITING_REPEAT_SECONDS
+            self._send_waiting(target, now)
+            target.on_sent(now)
 
     def _send_waiting(self, target: Target, now: float, *, ends_offer: bool = False) -> None:
         lines = [line for line in self.lines.values() if target in line.targets and line.wants_room(now)]
         priority = max([line.get_priority(now) for line in lines], default=frames.SPARE_PRIORITY)
         target.has_overflow = bool(lines)
         if lines:
-            self._requests[target] = _RoomRequest(priority, now)
-            target.on_sent(now)
+            self._requests[target] = _RoomRequest(priority, self._sender.broker.reply_to, now)
         else:
             self._requests.pop(target, None)
         if self._inbox.can_send_frames:

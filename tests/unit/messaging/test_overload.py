@@ -264,6 +264,40 @@ async def test_high_priority_call_overtakes_the_overflow(harness: Harness) -> No
 
 
 @pytest.mark.usefixtures("queue_of_four")
+async def test_caller_with_an_overflow_does_not_send_to_every_instance_each_second(harness: Harness) -> None:
+    instance_count = 12
+    for _ in range(instance_count):
+        await start_orders(harness, seconds=None)
+    call_in_order(await harness.start_client("batch"), instance_count)
+    shop = await harness.start_client("shop")
+    call_in_order(shop, 8)
+    await asyncio.sleep(3)
+
+    shop.broker.published.clear()
+    await asyncio.sleep(5)
+
+    assert 0 < len(shop.broker.published) / 5 < instance_count
+
+
+async def test_instance_asks_for_the_reports_that_it_has_dropped_in_a_broker_outage(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "MAX_QUEUED_CALLS", 0)
+    monkeypatch.setattr(backlog, "MAX_REPEATED_REPORTS", 0)  # as if many other instances had their turns first
+    orders = await start_orders(harness, seconds=2)
+    shop = await harness.start_client("shop")
+    await shop.send("orders")
+    await harness.settle()
+    calls = call_in_order(shop, 3)
+    await asyncio.sleep(1)
+
+    with harness.faults.outage("broker", orders):
+        await asyncio.sleep(0.1)
+
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
+
+
+@pytest.mark.usefixtures("queue_of_four")
 async def test_overflow_reaches_an_instance_that_starts_during_a_registry_outage(harness: Harness) -> None:
     await start_orders(harness, seconds=None)
     shop = await harness.start_client("shop")
