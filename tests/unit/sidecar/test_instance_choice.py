@@ -319,7 +319,7 @@ async def test_later_event_waits_for_one_that_runs_on_an_instance_without_the_br
     pods = [await start(harness, seconds=30, **ORDERED) for _ in range(2)]
     for _ in range(2):
         await pods[0].publish("scanned", headers={"Meshq-Key": "a"})
-    await asyncio.sleep(2)
+    await harness.settle()
     other, holder = sorted(pods, key=lambda pod: len(pod.app.requests))
     other.app.respond_with(200)
 

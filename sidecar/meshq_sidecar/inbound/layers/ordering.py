@@ -33,7 +33,7 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 RETENTION_SECONDS = 2 * 24 * 3600
 """How long a checkpoint is stored after its attempt is due."""
-RENEWAL_INTERVAL_SECONDS = 1.0
+LEASE_SECONDS = LEASE_MS // 1000
 MAX_CHECKPOINT_BYTES = 16 * 1024
 MAX_LOCAL_CHECKPOINTS = 1000
 
@@ -80,11 +80,11 @@ class OrderedRetries:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
         is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
         if message.lease.may_have_checkpoint or is_from_other_major:
-            # A job's record has its attempts too, and the job waits for that.
-            if message.request.event and self._context.outages.should_await_checkpoints:
+            if not self._lacks_checkpoints(message):
+                message = await self._wait_for_checkpoint(message)
+            if self._lacks_checkpoints(message):  # also if the outage has begun during that wait
                 message.lease.lacks_store = True
                 return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
-            message = await self._wait_for_checkpoint(message)
         prior_attempts = message.request.counted_attempts - 1
         if prior_attempts >= max(DELIVERY_LIMIT, self._context.policy.retry_policy.attempts):
             detail = (
@@ -105,6 +105,10 @@ class OrderedRetries:
             self._forget(message)
         return attempt
 
+    def _lacks_checkpoints(self, message: Message) -> bool:
+        # A job's record has its attempts too, and the job waits for that.
+        return bool(message.request.event) and self._context.outages.should_await_checkpoints
+
     async def _wait_for_checkpoint(self, message: Message) -> Message:
         """Return the message's next attempt once it is due. An instance that still runs the message postpones that."""
         awaited_until_ms = 0
@@ -118,14 +122,14 @@ class OrderedRetries:
         return message
 
     async def record_attempt(self, inner: Serve, message: Message) -> Attempt:
-        """Count an attempt beforehand, in case it crashes this instance. A brief first delivery costs no write."""
+        """Hold the lease during an attempt. A repeated attempt is counted beforehand, in case it crashes this instance."""
         if message.source.holds_jobs and message.reply_to:  # a job's record does this more precisely
             return await inner(message)
         name = _get_name(message)
         checkpoint = _Checkpoint.from_request(message.request)
         if _is_repeated(message):
             checkpoint = replace(checkpoint, attempt=checkpoint.attempt + 1)
-            self._save(name, checkpoint, delay_seconds=0)
+        self._save(name, checkpoint, delay_seconds=LEASE_SECONDS)
         renewal = self._context.tasks.start(self._renew_lease(name, checkpoint), "renew an ordered event's lease")
         try:
             return await inner(message)
@@ -134,8 +138,8 @@ class OrderedRetries:
 
     async def _renew_lease(self, name: str, checkpoint: _Checkpoint) -> None:
         while True:
-            await asyncio.sleep(RENEWAL_INTERVAL_SECONDS)
-            self._save(name, checkpoint, delay_seconds=LEASE_MS // 1000)
+            await asyncio.sleep(LEASE_SECONDS / 3)
+            self._save(name, checkpoint, delay_seconds=LEASE_SECONDS)
 
     def _may_have_checkpoint(self, message: Message) -> bool:
         return _is_repeated(message) or _get_name(message) in self._local_checkpoints
