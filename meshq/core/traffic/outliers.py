@@ -67,7 +67,7 @@ class OutcomeWindow:
         elif sent_at >= self._streak_started_at:  # a slow call from before the fault does not show a recovery
             self._streak_length = 0
 
-    def without_outdated(self, ejected_until: float, now: float) -> "OutcomeWindow":
+    def _without_outdated(self, ejected_until: float, now: float) -> "OutcomeWindow":
         """Return the window as evidence about a peer: with only its good outcomes, if the bad ones are all outdated."""
         if not self._bits or now - max(self._last_bad_at, ejected_until) <= OUTDATED_SECONDS:
             return self
@@ -93,9 +93,19 @@ class OutcomeWindow:
         """Whether there are enough bad outcomes for an ejection, depending on the peers."""
         return self._streak_length >= MIN_CONSECUTIVE_FAILURES or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
 
-    def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
-        """Compare with the median peer, and with the best one, in case most instances are broken."""
-        if not self.is_suspicious or not (peers := list(peers)):
+    def is_outlier(self, peers_and_ejections: Iterable[tuple["OutcomeWindow", float]], now: float) -> bool:
+        """Compare with the median peer, and with the best one, in case most instances are broken.
+
+        Args:
+            peers_and_ejections: Each peer's window, and when its latest ejection ends.
+            now: The monotonic time, in seconds.
+        """
+        if not self.is_suspicious:
+            return False
+        # Without a streak, this window's own failures may be as old as those of the peers.
+        has_streak = self._streak_length >= MIN_CONSECUTIVE_FAILURES
+        peers = [peer._without_outdated(until, now) if has_streak else peer for peer, until in peers_and_ejections]
+        if not peers:
             return False
         is_long_streak = (self._bits & _LONG_STREAK_MASK) == _LONG_STREAK_MASK
         median_rate = median_low([0.0 if is_long_streak and peer.has_recovered else peer.rate for peer in peers])
@@ -132,9 +142,9 @@ class Health:
 
     def is_outlier(self, peers: Sequence["Health"], now: float) -> bool:
         """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
-        peer_failures = (peer.failures.without_outdated(peer.ejected_until, now) for peer in peers)
-        peer_errors = (peer.errors.without_outdated(peer.ejected_until, now) for peer in peers)
-        return self.failures.is_outlier(peer_failures) or self.errors.is_outlier(peer_errors)
+        peer_failures = ((peer.failures, peer.ejected_until) for peer in peers)
+        peer_errors = ((peer.errors, peer.ejected_until) for peer in peers)
+        return self.failures.is_outlier(peer_failures, now) or self.errors.is_outlier(peer_errors, now)
 
     def eject(self, now: float, *, is_failure: bool, was_probe: bool) -> float:
         """Start or repeat an ejection after a failure or a 4xx response, and return its duration in seconds."""

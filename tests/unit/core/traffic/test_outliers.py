@@ -22,3 +22,14 @@ def test_busy_peers_failures_protect_a_broken_instance_only_while_they_are_recen
     record(broken, status=500, count=10, at=age)
 
     assert broken.is_outlier([peer], now=age) == is_outlier
+
+
+def test_one_error_long_after_a_shared_outage_makes_no_outlier() -> None:
+    instance = Health()
+    peer = Health()
+    for health in (instance, peer):
+        record(health, status=503, count=30, at=0)
+        record(health, status=200, count=10, at=60)
+    record(instance, status=404, count=1, at=60)
+
+    assert not instance.is_outlier([peer], now=60)
