@@ -298,6 +298,8 @@ class Backlog:
             self._send_waiting(target, now)
         for target, priority in priorities.items():
             last = self._requests.get(target)
+            if last is None:
+                target.on_sent(now)  # it is pinged unless it responds
             if last is None or last.priority != priority or last.reply_to != self._sender.broker.reply_to:
                 self._send_waiting(target, now)
 

@@ -12,8 +12,8 @@ stands for the CPU time of this sidecar.
 Callers of equal priority take turns, and the queues count as one of normal priority. A caller may instead ask only for
 *spare* room, which is room that no other call wants.
 
-Callers repeat their reports only rarely. So an instance that has dropped reports during a pause or a broker outage asks for
-them again, with an offer of no room. A real offer would keep slots idle for each caller that has gone since.
+Callers repeat their reports only rarely. So after a pause or a broker outage, this instance asks for them again, with an
+offer of no room. A real offer would keep slots idle for each caller that has gone since.
 """
 
 import asyncio
@@ -53,9 +53,10 @@ class RoomOffers:
         self._holder = holder
         self._reports: dict[str, frames.Waiting] = {}
         """The reports that have had no offer yet, in the order in which their callers began to wait."""
-        self._callers_to_ask: dict[str, None] = {}
-        """An ordered set of the callers whose reports were dropped."""
-        self._can_publish = True
+        self._callers_with_overflow: dict[str, None] = {}
+        """An ordered set of the callers whose last report had any calls. Their offers or reports may have been lost."""
+        self._has_broker = True
+        self._can_offer = False
         self._active_callers: set[str] = set()
         """The callers that have an offer, or are waiting for their turn."""
         self._reservations: dict[str, Place] = {}
@@ -67,12 +68,9 @@ class RoomOffers:
         if report.ends_offer and reply_to in self._offers:
             self._offers[reply_to].ends_at = self._clock.monotonic()
             self._offers[reply_to].end_event.set()
-        if not report.count:
+        self._remember_caller(reply_to, has_overflow=report.count > 0)
+        if not report.count or not self._line.is_open:
             self._reports.pop(reply_to, None)
-            self._callers_to_ask.pop(reply_to, None)
-            return
-        if not self._line.is_open:
-            self._drop_reports([reply_to])
             return
         is_known = reply_to in self._reports or reply_to in self._active_callers
         if not is_known and max(len(self._reports), len(self._active_callers)) >= MAX_WAITING_CALLERS:
@@ -88,24 +86,28 @@ class RoomOffers:
             self._activate(reply_to)
 
     def on_broker_state(self, state: BrokerState) -> None:
-        """Drop the reports in an outage, because an offer that cannot be sent would only keep its slots idle."""
-        self._can_publish = state.can_publish
+        """Forget the reports in an outage, because an offer that cannot be sent would only keep its slots idle."""
         if not state.can_publish:
-            self._drop_reports([*self._reports, *self._offers])
-        self.ask_for_dropped_reports()
+            self._reports.clear()
+        self._has_broker = state.can_publish and state.can_consume
+        self.reconcile()
 
-    def _drop_reports(self, callers: list[str]) -> None:
-        for reply_to in callers:
-            self._reports.pop(reply_to, None)
-            if len(self._callers_to_ask) < MAX_WAITING_CALLERS:
-                self._callers_to_ask[reply_to] = None
-
-    def ask_for_dropped_reports(self) -> None:
-        """Do so if this instance can make offers again."""
-        if self._line.is_open and self._can_publish:
-            for reply_to in self._callers_to_ask:
+    def reconcile(self) -> None:
+        """Ask for the callers' reports if this instance has just become able to make offers."""
+        could_offer = self._can_offer
+        self._can_offer = self._has_broker and self._line.is_open
+        if self._can_offer and not could_offer:
+            for reply_to in self._callers_with_overflow:
                 self._holder.send_room(reply_to, count=0, is_spare=False)
-            self._callers_to_ask.clear()
+            self._callers_with_overflow.clear()
+
+    def _remember_caller(self, reply_to: str, *, has_overflow: bool) -> None:
+        callers = self._callers_with_overflow
+        callers.pop(reply_to, None)
+        if has_overflow:
+            callers[reply_to] = None
+        if len(callers) > MAX_WAITING_CALLERS:
+            del callers[next(iter(callers))]
 
     def take_place(self, reply_to: str) -> Place | None:
         """Return a place that is being held for this caller."""
@@ -127,7 +129,7 @@ class RoomOffers:
             await self._window.wait_for_room(first_place)
             del self._reservations[reply_to]
             if not self._line.is_open:
-                self._drop_reports([reply_to])
+                self._reports.pop(reply_to, None)
             if self._wants_turn(reply_to):
                 self._make_offer(reply_to, first_place)
                 await self._finish_offer(reply_to)
@@ -152,7 +154,7 @@ class RoomOffers:
                 else:
                     place.leave()
             if not self._line.is_open:
-                self._drop_reports(list(self._reports))
+                self._reports.clear()
             while self._line.has_room and (reply_to := self._find_spare_caller()):
                 self._activate(reply_to)
                 self._make_offer(reply_to, self._line.enter())

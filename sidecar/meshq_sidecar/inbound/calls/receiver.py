@@ -480,7 +480,7 @@ class CallReceiver:
         self._overload.set_serving(not self._context.admission.stop_reason)
         for queue in self._queues.values():
             queue.reconcile()
-        self._offers.ask_for_dropped_reports()
+        self._offers.reconcile()
         if self._context.admission.stop_reason:
             for call in self._messages:
                 call.interrupt(NOT_READY)
