@@ -5,10 +5,11 @@ A message is rejected early if the broker denies permission for its destination,
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
+from typing import Any
 
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
@@ -42,6 +43,10 @@ Unroutable calls are resent only while the first instance of the called version 
 """
 
 
+async def _never_learn_of_cancellation(job_id: str, callee: str) -> None:
+    await asyncio.Event().wait()
+
+
 @dataclass(slots=True)
 class Sender:
     """The identity and connections of a service instance or operator tool, shared by everything it sends."""
@@ -73,7 +78,7 @@ class Sender:
     """Returns whether an app is connected that can receive callbacks."""
     lacks_redis: Callable[[], bool] = lambda: False
     has_durable_queues: Callable[[], bool] = lambda: True
-    wait_for_cancellation: Callable[[str, str], Awaitable[None]] = lambda job_id, callee: asyncio.Future()
+    wait_for_cancellation: Callable[[str, str], Coroutine[Any, Any, None]] = _never_learn_of_cancellation
     """Returns once a job is cancelled. A queued job has no holder that would send that result."""
     publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)

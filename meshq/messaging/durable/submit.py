@@ -136,21 +136,22 @@ class JobSubmitter:
         wait_seconds: int,
     ) -> HttpResponse:
         """Return the job's result if it arrives within `wait_seconds`, and otherwise its receipt."""
-        reply_task = self._tasks.start(self._receive_result(message, replies), "wait for a result")
+        reply_task = self._tasks.start(replies.get(), "wait for a result")
         try:
             await asyncio.wait([send_task, reply_task], return_when=asyncio.FIRST_COMPLETED)
+            result = reply_task.result() if reply_task.done() else None
             # Only a confirmed job is awaited. A spooled job is forwarded later, when the reply queue may be gone.
-            if not reply_task.done() and send_task.result() is Acceptance.CONFIRMED:
+            if result is None and send_task.result() is Acceptance.CONFIRMED:
                 # The time of an upload does not count as waiting.
                 elapsed = 0.0 if message.call.stream else self._sender.clock.monotonic() - message.started_at
-                await asyncio.wait([reply_task], timeout=wait_seconds - elapsed)
-            if not reply_task.done():
-                return _build_receipt(message, send_task.result())
+                result = await self._wait_for_end(message, reply_task, timeout=wait_seconds - elapsed)
         finally:
             reply_task.cancel()
-        response = as_result_response(reply_task.result(), message.call.method)
+        if result is None:
+            return _build_receipt(message, send_task.result())
+        response = as_result_response(result, message.call.method)
         response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % wait_seconds))
-        if (blob := get_result_blob(reply_task.result())) is None:
+        if (blob := get_result_blob(result)) is None:
             return response
         if message.call.accepts_stream:
             with suppress(BlobError):
@@ -158,17 +159,20 @@ class JobSubmitter:
                 return response._replace(stream=stream)
         return _build_receipt(message, Acceptance.CONFIRMED)  # the result's URL still works
 
-    async def _receive_result(self, message: OutboundCall, replies: ExpectedReplies) -> Response | ErrorReply:
-        reply = asyncio.ensure_future(replies.get())
-        cancellation = asyncio.ensure_future(
-            self._sender.wait_for_cancellation(message.id, message.call.address.service)
-        )
+    async def _wait_for_end(
+        self, message: OutboundCall, reply_task: asyncio.Task[Response | ErrorReply], timeout: float
+    ) -> Response | ErrorReply | None:
+        """Return the job's result or its cancellation, or None if neither is known after `timeout` seconds."""
+        cancellation = self._sender.wait_for_cancellation(message.id, message.call.address.service)
+        cancellation_task = self._tasks.start(cancellation, "wait for a job's cancellation")
         try:
-            await asyncio.wait([reply, cancellation], return_when=asyncio.FIRST_COMPLETED)
-            return reply.result() if reply.done() else make_cancelled_result(message.id)
+            await asyncio.wait([reply_task, cancellation_task], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if reply_task.done():
+                return reply_task.result()
+            is_cancelled = cancellation_task.done() and cancellation_task.exception() is None
+            return make_cancelled_result(message.id) if is_cancelled else None
         finally:
-            reply.cancel()
-            cancellation.cancel()
+            cancellation_task.cancel()
 
 
 def _build_receipt(message: OutboundCall, acceptance: Acceptance | Problem) -> HttpResponse:
