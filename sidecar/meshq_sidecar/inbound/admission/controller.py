@@ -206,7 +206,7 @@ class Admission:
             self._update()
 
     async def run(self) -> None:
-        """Adapt the prefetch to the app's service time, until cancelled."""
+        """Update all that depends on the passing of time, once a second while the app is busy, until cancelled."""
         try:
             while True:
                 await self._service_time.wait_for_sample()
@@ -406,7 +406,7 @@ class Admission:
 
     def park(self, slot: Slot) -> None:
         """Free a running job's slot and its share of the prefetch. Repeat this while it waits, in case of a redelivery."""
-        if slot in self.parked and self.prefetch.is_following(slot):
+        if slot in self.parked and self.prefetch.has_parked_delivery(slot):
             return
         if slot not in self.parked:
             self.parked[slot] = self._clock.monotonic()
@@ -470,7 +470,8 @@ class Admission:
         self._end_isolation(slot)
         slot.message.lease.timeout = None
         self._learn_from_outcome(slot)
-        if self.prefetch.on_release(slot):
+        has_prefetch_changed = self.prefetch.on_release(slot)
+        if has_prefetch_changed:
             self._update()
         self.slots.release()
         if self._overdue:

@@ -3,8 +3,9 @@
 A shared queue's prefetch normally fills the app's slots, plus about a second of work. Two kinds of job keep their
 delivery unacknowledged for so long that they need more care:
 
-- A *slow* job has a long timeout, and has been running for `SLOW_JOB_SECONDS`. No message should wait behind it while
-  another instance is idle, so only as many are fetched as there are slots beside the slow jobs.
+- A job is *long* if its timeout or its age exceeds `LONG_JOB_SECONDS`, and *slow* if it is long and has been running for
+  `SLOW_JOB_SECONDS`. No message should wait behind a slow job while another instance is idle, so only as many are fetched
+  as there are slots beside the slow jobs.
 - A *parked* job waits for its children, and has no slot. It must not use up the prefetch that they need.
 
 RabbitMQ counts an unacknowledged message only toward the prefetch of the consumer that fetched it. So in both cases the
@@ -39,7 +40,7 @@ class Prefetch(NamedTuple):
 
 
 class PrefetchPlan:
-    """Derives each queue's `Prefetch` from the state of `admission`, which it only reads."""
+    """Derives each queue's `Prefetch` from the state of `admission`."""
 
     def __init__(self, admission: "Admission", clock: Clock, service_time: ServiceTime, max_concurrency: int) -> None:
         self._admission = admission
@@ -50,6 +51,7 @@ class PrefetchPlan:
         """The limit of a shared queue without slow jobs. It follows the service time only in large steps."""
         self._generation = 0
         self._slow_jobs: dict[Slot, Delivery] = {}
+        """Each has its latest delivery, so that a redelivery counts as a change and starts a new generation."""
         self.limit_during_slow_jobs: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._parked_in_prefetch: set[Slot] = set()
@@ -129,6 +131,7 @@ class PrefetchPlan:
         return [slot for slot in working if slot.timeout > LONG_JOB_SECONDS or slot.working_since < cutoff]
 
     def _find_slow_jobs(self, *, may_lift_limit: bool) -> None:
+        """Update the slow jobs and their limit. Only a sample that shows a fast app may lift that limit."""
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
         slow_jobs = {
             slot: slot.message.lease.delivery for slot in self._list_long_jobs() if slot.working_since <= cutoff
@@ -144,7 +147,7 @@ class PrefetchPlan:
 
     # --- parked jobs --------------------------------------------------------------------------------------------------
 
-    def is_following(self, slot: "Slot") -> bool:
+    def has_parked_delivery(self, slot: "Slot") -> bool:
         """Return whether the plan already accounts for a parked job's present delivery."""
         return slot in self._parked_in_prefetch or self._is_outside_prefetch(slot)
 

@@ -42,6 +42,7 @@ class QueueConsumer(ABC):
         self._by_fingerprint: dict[int, Lease] = {}
         self._is_yielding = False
         self._balancing_tasks = BackgroundTasks()
+        """The task, if any, in which a subclass decides when to yield."""
 
     @property
     def is_subscribed(self) -> bool:
@@ -224,7 +225,7 @@ class QueueConsumer(ABC):
             self._held[message.lease] = message, None
 
     def _requeue(self, message: Message) -> None:
-        """Return a waiting message to its queue, which does not count as an attempt."""
+        """Return a waiting message to its queue, if necessary by republishing it. This does not count as an attempt."""
         self._cancel_task(message)
         self._remove(message.lease)
         if not self._context.settlement.try_requeue(message):

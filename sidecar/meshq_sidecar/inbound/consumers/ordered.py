@@ -33,6 +33,16 @@ REBALANCE_INTERVAL_SECONDS = 10.0
 
 
 class _State(Enum):
+    """The state of an `OrderedConsumer`.
+
+    RELEASED     -> CONSUMING     admission allows it, and the consumer is not yielding
+    any state    -> HANDING_OVER  that no longer holds, or a message has waited too long
+    HANDING_OVER -> RELEASED      no message is active
+    HANDING_OVER -> CONSUMING     the reason has gone, and a slow message would delay the release
+    CONSUMING    -> REFETCHING    a message does not fit into memory
+    REFETCHING   -> RELEASED      it would fit
+    """
+
     RELEASED = auto()  # not subscribed, but free to subscribe
     CONSUMING = auto()
     HANDING_OVER = auto()  # no message starts, and the queue is released once none is active
@@ -63,11 +73,11 @@ class OrderedConsumer(QueueConsumer):
             self._unsubscribe()
         must_stop = self._memory.is_full or not limit
         if must_stop or self._list_expiring():
-            self._hand_over()
+            self._state = _State.HANDING_OVER
         elif self._state is _State.HANDING_OVER and self._should_call_off_handover():
             self._call_off_handover()
-        elif self._state is _State.HANDING_OVER:
-            self._hand_over()
+        if self._state is _State.HANDING_OVER:
+            self._continue_handover()
         if self._state is _State.RELEASED and not must_stop:
             self._state = _State.CONSUMING
             self._subscribe(limit if self.source.has_fixed_prefetch else min(limit, self._memory.max_prefetch))
@@ -84,7 +94,9 @@ class OrderedConsumer(QueueConsumer):
         if self.source.split_queues:
             super().reroute()
         elif not self._context.peers.get(self.source).may_take(selector=None, side=HEAVIER):
-            self._begin_handover()  # if it is called off, the waiting messages are routed again
+            for message in self.list_waiting():  # if the handover is called off, they are routed again
+                self._cancel_task(message)
+            self._state = _State.HANDING_OVER
             self.reconcile()
 
     # --- running ------------------------------------------------------------------------------------------------------
@@ -111,16 +123,12 @@ class OrderedConsumer(QueueConsumer):
 
     # --- handovers ----------------------------------------------------------------------------------------------------
 
-    def _begin_handover(self) -> None:
-        self._state = _State.HANDING_OVER
-        for message in self.list_waiting():
-            self._cancel_task(message)
-
-    def _hand_over(self) -> None:
+    def _continue_handover(self) -> None:
         """Release the queue, unless a message is active: another instance would start later ones with its key."""
         waiting = self.list_waiting()
         if len(waiting) < len(self._held):
-            self._begin_handover()
+            for message in waiting:
+                self._cancel_task(message)
             return
         self._state = _State.RELEASED
         self._unsubscribe()
@@ -167,14 +175,18 @@ class OrderedConsumer(QueueConsumer):
 
     async def _yield_partition(self) -> None:
         """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""
-        while self._state is _State.HANDING_OVER:
-            await asyncio.sleep(YIELD_SECONDS)
-            if self._should_call_off_handover() and not self._is_blocked_by_oldest():
-                break
-        else:
+        if await self._wait_for_release():
             await asyncio.sleep(YIELD_SECONDS)
         self._rebalance_at = self._context.clock.monotonic() + REBALANCE_INTERVAL_SECONDS
         self._set_yielding(is_yielding=False)
+
+    async def _wait_for_release(self) -> bool:
+        """Return True when the handover has ended, or False if it is no longer worth waiting for."""
+        while self._state is _State.HANDING_OVER:
+            await asyncio.sleep(YIELD_SECONDS)
+            if self._should_call_off_handover() and not self._is_blocked_by_oldest():
+                return False
+        return True
 
     # --- backlogs that do not fit into memory -------------------------------------------------------------------------
 

@@ -46,16 +46,21 @@ class ResultConsumer(SharedConsumer):
         return self._memory.try_reserve(delivery, RESULT_COPIES_IN_MEMORY)
 
     def _receive(self, delivery: Delivery, *, can_accept: bool) -> None:
-        if not can_accept:
-            delivery.requeue()
-        elif _is_dead_letter_copy(delivery):
-            self._result_tasks.start(report_dead_letter(self._context, delivery), "report a dead letter")
-        elif holds_unwritten(self._context, delivery):
-            self._result_tasks.start(store_unwritten(self._context, delivery), "update job records")
-        elif isinstance(decoded := decode_or_settle(self._context, self.source, delivery, can_accept), DecodedRequest):
-            self._receive_request(delivery, decoded, can_accept=can_accept)
-        elif decoded is not None:
-            self._result_tasks.start(self._receive_results(delivery, decoded), "store results")
+        is_dead_letter = _is_dead_letter_copy(delivery)
+        if is_dead_letter or holds_unwritten(self._context, delivery):
+            if can_accept:
+                settle = report_dead_letter if is_dead_letter else store_unwritten
+                self._result_tasks.start(settle(self._context, delivery), "update job records")
+            else:
+                delivery.requeue()
+            return
+        match decode_or_settle(self._context, self.source, delivery, can_accept):
+            case DecodedRequest() as request:
+                self._receive_request(delivery, request, can_accept=can_accept)
+            case list() as results if can_accept:
+                self._result_tasks.start(self._receive_results(delivery, results), "store results")
+            case list():
+                delivery.requeue()
 
     async def _receive_results(self, delivery: Delivery, results: Results) -> None:
         """Store the results of jobs that this service has sent, and settle their delivery."""
