@@ -11,6 +11,7 @@ A *deferral* is a retry that the app requested with 429 and `Retry-After`, and d
 """
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import Self
 
@@ -18,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Requeue, RetryAfterDelay, SendToDeadLetters
-from meshq.core.job_updates import LEASE_MS
+from meshq.core.job_updates import LEASE_MS, MAX_OUTAGE_SECONDS
 from meshq.core.names import get_topic_service
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
@@ -73,6 +74,8 @@ class OrderedRetries:
         self._context = context
         self._local_checkpoints: dict[str, _Checkpoint] = {}
         """This instance's latest checkpoints, for messages that come back to it while Redis lacks them."""
+        self._unreadable_since = math.inf
+        """The monotonic time since which reads have failed, if they were the first sign of an outage."""
 
     async def resume(self, inner: Serve, message: Message) -> Attempt:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
@@ -80,9 +83,11 @@ class OrderedRetries:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
         is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
         if message.lease.may_have_checkpoint or is_from_other_major:
-            if not self._lacks_checkpoints(message):
+            # A job's record has its attempts too, and the job waits for that.
+            is_event = bool(message.request.event)
+            if not (is_event and self._context.outages.should_await_checkpoints):
                 message = await self._wait_for_checkpoint(message)
-            if self._lacks_checkpoints(message):  # also if the outage has begun during that wait
+            if is_event and self._should_wait_for_store():
                 message.lease.lacks_store = True
                 return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
         prior_attempts = message.request.counted_attempts - 1
@@ -105,9 +110,10 @@ class OrderedRetries:
             self._forget(message)
         return attempt
 
-    def _lacks_checkpoints(self, message: Message) -> bool:
-        # A job's record has its attempts too, and the job waits for that.
-        return bool(message.request.event) and self._context.outages.should_await_checkpoints
+    def _should_wait_for_store(self) -> bool:
+        now = self._context.clock.monotonic()
+        is_unreadable = self._unreadable_since <= now < self._unreadable_since + MAX_OUTAGE_SECONDS
+        return is_unreadable or self._context.outages.should_await_checkpoints
 
     async def _wait_for_checkpoint(self, message: Message) -> Message:
         """Return the message's next attempt once it is due. An instance that still runs the message postpones that."""
@@ -146,8 +152,14 @@ class OrderedRetries:
 
     async def _load(self, message: Message) -> _Checkpoint | None:
         name = _get_name(message)
-        with suppress(StoreUnavailableError, ValueError):
+        try:
             stored = await self._context.store.get_checkpoint(name)
+        except StoreUnavailableError:
+            if not self._context.outages.lacks_redis:
+                self._unreadable_since = min(self._unreadable_since, self._context.clock.monotonic())
+            return self._local_checkpoints.get(name)
+        self._unreadable_since = math.inf
+        with suppress(ValueError):
             if stored is not None:
                 checkpoint = decode_record(stored, _Checkpoint, max_bytes=MAX_CHECKPOINT_BYTES)
                 local = self._local_checkpoints.get(name, checkpoint)
