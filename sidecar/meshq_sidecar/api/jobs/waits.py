@@ -114,7 +114,14 @@ class JobWaits:
             if request.keeps_waiting:
                 return job
         child.poll_count = 0
-        return await self._read(request)
+        return await (self._read_for_waiter(request, child) if request.keeps_waiting else self._read(request))
+
+    async def _read_for_waiter(self, request: JobRead, child: Child) -> SentJob | None:
+        """Read a finished child again for a parent that has resumed. If that fails, the parent continues to wait."""
+        job = await self._read(request)
+        if _is_pending(job):
+            child.parent.wait()
+        return job
 
     def _ends_wait(self, request: JobRead, job: SentJob) -> bool:
         if job.is_finished or self._is_draining:
@@ -137,7 +144,7 @@ class JobWaits:
         if not child.parent.is_waiting:
             return job
         job = self._withhold(child, job)
-        return await self._read(request) if await child.parent.try_resume() else job
+        return await self._read_for_waiter(request, child) if await child.parent.try_resume() else job
 
     async def wait_for_cancellation(self, job_id: str, callee: str) -> None:
         """Return once a job that is being submitted has been cancelled."""
@@ -222,7 +229,13 @@ class JobWaits:
 
     async def _read(self, request: JobRead) -> SentJob | None:
         read = self._jobs.read_with_record if request.needs_record else self._jobs.read
-        job = await read(request.job_id)
+        try:
+            job = await read(request.job_id)
+        except StoreUnavailableError:
+            if (child := self._find_child(request)) is None:
+                raise
+            # Its parent has to wait for Redis, and should free its slot as for a pending child.
+            return SentJob(id=child.id, caller=self._jobs.service, callee=child.service)
         if job is not None and not job.is_finished and job.record is not None and job.record.parent:
             self._get_parents().on_pending_child(job.id, job.callee, job.record)
         return job

@@ -266,6 +266,42 @@ async def test_ordered_event_keeps_its_retries_when_its_instance_stops_during_an
     assert (await standby.app.next_request()).attempt == 2
 
 
+async def test_ordered_event_keeps_its_backoff_when_its_successor_is_the_first_to_notice_an_outage(
+    harness: Harness,
+) -> None:
+    settings = {"MESHQ_SUBSCRIBE": "paid:paid@1=/:ordered", "MESHQ_RETRY": "2:1m"}
+    first, shop = await start(harness, **settings)
+    second = await harness.start("ocr", **settings)
+    await shop.publish("paid", headers=ORDERED)
+    await asyncio.sleep(1)
+    owner, standby = (first, second) if first.app.requests else (second, first)
+    owner.app.requests[0].respond(500)
+    await harness.settle()
+
+    with harness.faults.outage("store", method="get_checkpoint"):
+        await owner.terminate()
+        await asyncio.sleep(5)
+    await asyncio.sleep(30)
+
+    assert not standby.app.requests
+    assert (await standby.app.next_request()).attempt == 2
+
+
+async def test_parent_frees_its_slot_while_its_childs_result_is_unreadable(harness: Harness) -> None:
+    ocr, shop = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    (await harness.start("pages")).app.respond_with(200)
+    await shop.send("ocr")
+    parent = await ocr.app.next_request()
+    child_id = await ocr.send("pages", headers={"Meshq-Parent": parent.id})
+    await asyncio.sleep(1)
+    assert (await ocr.result(child_id)).status == 200
+    ocr.app.respond_with(200)
+
+    async with redis_outage(harness):
+        await ocr.result(child_id)
+        assert (await shop.call("ocr")).status == 200
+
+
 async def test_new_jobs_start_although_another_release_has_passed_them_on(harness: Harness) -> None:
     _, shop = await start(harness)
     canary = await harness.start("ocr", "1.1.0")
