@@ -717,8 +717,7 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
         case "denied":
             return message.is_forbidden
         case "disconnected":
-            has_sender_exited = submission.sender.gone_at <= until + 1  # it closes its ports before its last writes
-            has_outlasted_drain = has_sender_exited and analysis.is_disrupted(history, message, until)
+            has_outlasted_drain = submission.sender.gone_at <= until and analysis.is_disrupted(history, message, until)
             return is_sender_lost or has_outlasted_drain or _may_stream_break(history, message)
         case "no-such-version":
             return bool(message.version)
