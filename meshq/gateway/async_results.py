@@ -16,6 +16,7 @@ import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from hashlib import blake2b, sha256
 from hmac import compare_digest
@@ -47,7 +48,7 @@ from meshq.gateway.rules import CompiledConfig, CompiledRule, HeaderChange
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
 from meshq.messaging.signing_keys import SigningKeys
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, noop, wait_until_done
 
 logger = logging.getLogger(__name__)
 
@@ -218,15 +219,15 @@ class AsyncResults:
         body = {"id": message_id, "status": "accepted", "url": url}
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
 
-    def handle_status_request(
+    async def handle_status_request(
         self,
         exchange: HttpExchange,
         config: CompiledConfig,
         path: bytes,
         forwarding: ForwardingInfo,
         is_rule_on_host: Callable[[CompiledRule], bool],
-        authorize: Callable[[AccessGuard, Callable[[Approval | HttpResponse], None]], None],
-        reserve: Callable[[], object],
+        authorize: Callable[[AccessGuard], Awaitable[Approval | HttpResponse | None]],
+        reserve: Callable[[], AbstractContextManager[object]],
     ) -> None:
         """Respond to a request for a status URL.
 
@@ -236,7 +237,7 @@ class AsyncResults:
             path: The normalised request path, which starts with `config.status_path`.
             forwarding: The client's address, and its headers with the forwarding headers set.
             is_rule_on_host: Returns whether a rule is attached to the request's port and host.
-            authorize: Queries a guard's authorization server about this request, and passes the decision to a callback.
+            authorize: Queries a guard's authorization server about this request. It returns None if the client disconnects.
             reserve: Returns the request's capacity reservation, which is kept until the response is sent. It raises
                 ProblemError at a limit.
         """
@@ -259,47 +260,38 @@ class AsyncResults:
             respond(error.problem.as_response())
             return
 
-        def serve_if_owner(key: bytes, decision: Approval | HttpResponse | None = None) -> None:
-            """Check the external identity and serve the result. `decision` is None without an authorization server."""
-            if isinstance(decision, HttpResponse):
-                respond(decision)
-                return
-            external_hash = _hash_identity(key, get_external_identity(forwarding.headers, decision))
-            if token.external_hash != _NO_IDENTITY and not compare_digest(token.external_hash, external_hash):
-                respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
-                return
-            self._tasks.start(
-                self._respond_with_result(
-                    request=request,
-                    respond=partial(respond, cookies=decision.cookies if decision else []),
-                    message_id=token.message_id,
-                    url=path.decode("latin-1"),
-                    address_id=address_id,
-                    reservation=reservation,
-                ),
-                "serve the result of an async request",
-            )
-
-        async def verify_and_serve() -> None:
+        async def check_access() -> Headers | HttpResponse | None:
+            """Return the authorization server's cookies if the client owns the job, or else a rejection."""
             key = await self._verify_request(request, token_text, signature)
             if isinstance(key, HttpResponse):
-                respond(key)
-                return
+                return key
             if rejection := _check_address(token, rule, address):
-                respond(rejection)
-                return
-            if token.client_hash == _NO_IDENTITY:
-                serve_if_owner(key)
-                return
-            guard_or_rejection = self._authenticate(key, token.client_hash, request.headers, config, rule, address_id)
-            if isinstance(guard_or_rejection, HttpResponse):
-                respond(guard_or_rejection)
-            elif guard_or_rejection.authorizer is None:
-                serve_if_owner(key)
-            else:
-                authorize(guard_or_rejection, partial(serve_if_owner, key))
+                return rejection
+            approval = None
+            if token.client_hash != _NO_IDENTITY:
+                guard = self._authenticate(key, token.client_hash, request.headers, config, rule, address_id)
+                if isinstance(guard, HttpResponse):
+                    return guard
+                if guard.authorizer is not None:
+                    decision = await authorize(guard)
+                    if not isinstance(decision, Approval):
+                        return decision
+                    approval = decision
+            external_hash = _hash_identity(key, get_external_identity(forwarding.headers, approval))
+            if token.external_hash != _NO_IDENTITY and not compare_digest(token.external_hash, external_hash):
+                return not_found_response(UNKNOWN_REQUEST_MESSAGE)
+            return [] if approval is None else approval.cookies
 
-        self._tasks.start(verify_and_serve(), "verify a status URL")
+        exchange.on_disconnect(noop)  # a cancellation could drop a result whose stream is already open
+        with reservation:
+            cookies_or_rejection = await check_access()
+            if isinstance(cookies_or_rejection, HttpResponse):
+                respond(cookies_or_rejection)
+            elif cookies_or_rejection is not None:
+                response = await self._build_result(request, token.message_id, path.decode("latin-1"), address_id)
+                respond(response, cookies=cookies_or_rejection)
+                if response.stream is not None:
+                    await wait_until_done(response.stream)
 
     async def _verify_request(self, request: HttpRequest, token_text: str, signature: bytes) -> bytes | HttpResponse:
         """Return the key that signed the URL, or the response to any request that is not a GET or HEAD of a valid one."""
@@ -343,15 +335,7 @@ class AsyncResults:
             rule_guard.record_failed_attempt(address_id)
         return rejection
 
-    async def _respond_with_result(
-        self,
-        request: HttpRequest,
-        respond: Callable[[HttpResponse], None],
-        message_id: str,
-        url: str,
-        address_id: str,
-        reservation: object,
-    ) -> None:
+    async def _build_result(self, request: HttpRequest, message_id: str, url: str, address_id: str) -> HttpResponse:
         try:
             response = await self._fetch_result(message_id, request)
         except StoreUnavailableError as store_error:
@@ -363,8 +347,6 @@ class AsyncResults:
         job_status = get_header(response.headers, b"meshq-request-status")
         if response.stream is not None and job_status is None:  # a stored result always has a status
             response = self._relay_events(response, response.stream, address_id)
-        if response.stream is not None:
-            response.stream.add_done_callback(lambda _: reservation)  # holds the reservation until the stream ends
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)
@@ -376,7 +358,7 @@ class AsyncResults:
             response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML, json.loads(response.body))
         else:
             response = response._replace(body=redact_status(response.body) + b"\n")
-        respond(response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
+        return response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS)
 
     def _relay_events(self, response: HttpResponse, source: BodyStream, address_id: str) -> HttpResponse:
         """Return a response with the redacted events of `source`, or an error if the client has too many streams."""

@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 from meshq.core.registry.instances import LIVE_STATES
 from meshq.core.streams import BodyStream
-from meshq.gateway.slots import SlotReservation, Slots
+from meshq.gateway.slots import Slots
 from meshq.messaging.sender import Sender
 
 DEFAULT_MAX_LIVE_UPLOADS = 8
@@ -23,21 +23,24 @@ class LiveUploads:
         """The configured `limits.liveUploads`. If None, the limit follows from each service's concurrency."""
         self._sender = sender
         self._slots_by_service = WeakValueDictionary[str, Slots]()
-        """A service's entry disappears with its last reservation."""
+        """A service's entry disappears when no upload refers to it."""
 
     def admit(self, upload: BodyStream, services: Collection[str], client_id: str) -> bool:
         """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
-        reservations = []
-        for service in services:
-            slots = self._slots_by_service.setdefault(service, Slots(limit=0))
+        pools = [self._slots_by_service.setdefault(service, Slots(limit=0)) for service in services]
+        for service, slots in zip(services, pools, strict=True):
             slots.limit = self._get_limit(service)
             if slots.limit == 0 or not slots.has_free_slot(client_id):
                 self._sender.metrics.count("live_upload_buffered")
                 return False
-            reservations.append(SlotReservation(slots, client_id))
-        # A reservation is released when it is garbage-collected, as on the early return above. This callback holds a
-        # reference to the reservations until the upload ends.
-        upload.add_done_callback(lambda _: reservations)
+
+        def release(_: BodyStream) -> None:
+            for slots in pools:
+                slots.release(client_id)
+
+        for slots in pools:
+            slots.take(client_id)
+        upload.add_done_callback(release)
         return True
 
     def _get_limit(self, service: str) -> int:

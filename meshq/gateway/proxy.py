@@ -1,16 +1,15 @@
 """Handles an external request: finds its rule, applies the filters, and calls the service as an app would.
 
-A request passes through these steps, which are chained by callbacks:
+Each request has a task, `_serve`, which takes it through these steps:
 
 1. `_route_request` finds the rule, and checks the client's address, credentials, rate limits and body size. Redirects,
 CORS preflights and status URLs (see async_results.py) end here.
 2. `_authorize` queries the rule's external authorization server, if it has one.
 3. `_forward` chooses a backend, applies the request filters, and sends the call.
-4. `_PendingRequest.on_response` applies the response filters, and responds.
+4. `_PendingRequest.respond` awaits the response, applies the response filters, and responds.
 
-A request that waits holds a `_RequestReservation`: its share of the limits on pending requests and memory. No step
-releases it explicitly. CPython does so as soon as the last callback or task that refers to it is dropped, whether the
-request has succeeded, failed or lost its client.
+Every wait is inside the `with` block of a `_RequestReservation`, the request's share of the limits on pending requests
+and memory.
 
 External input never becomes a `Meshq-*` header, because those headers control the mesh. Responses reveal neither which
 instance handled the request nor the details of a mesh error.
@@ -19,11 +18,12 @@ instance handled the request nor the details of a mesh error.
 import asyncio
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import ceil
-from typing import TYPE_CHECKING
+from typing import Self
 
 import msgspec
 from msgspec.structs import replace
@@ -74,10 +74,7 @@ from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.gateway.slots import Slots
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from meshq.messaging.calls.table import MAX_SHARE_PER_SERVICE
-from meshq.runtime.tasks import BackgroundTasks
-
-if TYPE_CHECKING:
-    from meshq.gateway.jwt_auth import JwksKeySet
+from meshq.runtime.tasks import BackgroundTasks, resolve_future, wait_until_done
 
 logger = logging.getLogger(__name__)
 
@@ -150,13 +147,21 @@ class GatewayProxy:
         )
 
     def _handle(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
+        task = self._tasks.start(self._serve(port, peer, exchange), "serve a request")
+        exchange.on_disconnect(task.cancel)
+
+    async def _serve(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         try:
-            self._route_request(port, peer, exchange)
+            with ExitStack() as reservations:
+                # Routing returns before the response is awaited, which frees its copies of the headers and body.
+                pending_request = await self._route_request(port, peer, exchange, reservations)
+                if pending_request is not None:
+                    await pending_request.respond()
         except ProblemError as error:
             self._count_rejection(error.problem.code.value)
             exchange.respond(self._filter_rejection(port, exchange.request, error.problem.as_response()))
         except Exception:
-            logger.exception("failed to route a request on port %d", port)
+            logger.exception("failed to serve a request on port %d", port)
             exchange.respond(self._filter_rejection(port, exchange.request, internal_error_response()))
 
     def _filter_rejection(self, port: int, request: HttpRequest, response: HttpResponse) -> HttpResponse:
@@ -203,8 +208,14 @@ class GatewayProxy:
         """Record a metric for a request that was rejected before it reached a service."""
         self._backend_client.sender.metrics.record_call("unknown", "gateway", code, seconds=0.0)
 
-    def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
-        """Find the request's rule, check its access, and forward or reject it. Raises ProblemError."""
+    async def _route_request(
+        self, port: int, peer: Peer, exchange: HttpExchange, reservations: ExitStack
+    ) -> "_PendingRequest | None":
+        """Find the request's rule, check its access, and forward it. Return None if it has ended without that.
+
+        Raises:
+            ProblemError: The request is rejected.
+        """
         request = exchange.request
         config = self.config
         if request.method == b"CONNECT":
@@ -221,39 +232,40 @@ class GatewayProxy:
         hostname = bare_host(host.decode("latin-1")) or ""
 
         if normalized_path.startswith(config.status_path):
-            self._serve_status_url(exchange, port, hostname, normalized_path, forwarding)
-            return
+            await self._serve_status_url(exchange, port, hostname, normalized_path, forwarding)
+            return None
         is_misdirected = peer.sni_hostname != "" and config.rule_table.is_misdirected(port, peer.sni_hostname, hostname)
         if is_misdirected and not config.is_trusted_proxy(peer.address):
             self._reject_misdirected(exchange, port, peer)
-            return
+            return None
 
         attributes = RequestAttributes(request.method, normalized_path, query, parsed_headers.headers)
         if request.method == b"OPTIONS":
             response = self._build_preflight_response(port, hostname, attributes)
             if response is not None:
                 exchange.respond(response)
-                return
+                return None
         rule, prefix = self._match_rule(port, hostname, attributes, raw_path=path)
         if rule.redirect is not None:
             new_path = rewrite_path(rule.redirect.path, path, prefix)
             redirect_url = build_redirect_url(rule.redirect, host, forwarding.proto, new_path, separator + query)
             response = HttpResponse(rule.redirect.status_code, [(b"Location", redirect_url)])
             exchange.respond(rule.apply_response_policy(response, request.headers))
-            return
+            return None
 
         # Before the access checks, because verifying a token can cost more than forwarding the request.
         if not self._backend_client.sender.load_shedder.admit():
             self._shed(exchange, rule)
-            return
+            return None
 
         headers = forwarding.headers
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
             if isinstance(headers_or_rejection, HttpResponse):
-                retry = partial(self._handle, port, peer)
-                self._on_access_rejection(exchange, rule, forwarding, headers_or_rejection, retry)
-                return
+                if await self._should_retry_access(exchange, rule.access_guard, forwarding, headers_or_rejection):
+                    return await self._route_request(port, peer, exchange, reservations)
+                self._reject(exchange, rule, headers_or_rejection)
+                return None
             headers = headers_or_rejection
 
         max_body_bytes = self.default_max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
@@ -270,19 +282,17 @@ class GatewayProxy:
         )
         authorizer = None if rule.access_guard is None else rule.access_guard.authorizer
         if authorizer is None:
-            self._forward(
-                routed, SplitHeaders(headers, control_headers={}, inspected_headers=parsed_headers.inspected_headers)
+            parsed_headers = SplitHeaders(
+                headers, control_headers={}, inspected_headers=parsed_headers.inspected_headers
             )
-        else:
-            reservation = self._reserve(size, client_id, str(authorizer.backend))
-            on_decision = partial(self._on_authorization, routed, reservation)
-            self._authorize(exchange, forwarding._replace(headers=headers), authorizer, on_decision)
+            return self._forward(routed, reservations, parsed_headers, approval=None)
+        return await self._authorize_and_forward(routed, reservations, forwarding._replace(headers=headers), authorizer)
 
-    def _serve_status_url(
+    async def _serve_status_url(
         self, exchange: HttpExchange, port: int, hostname: str, path: bytes, forwarding: ForwardingInfo
     ) -> None:
         client_id = get_client_id(forwarding.client_address)
-        self.async_results.handle_status_request(
+        await self.async_results.handle_status_request(
             exchange=exchange,
             config=self.config,
             path=path,
@@ -292,25 +302,27 @@ class GatewayProxy:
             reserve=partial(self._reserve, _measure_headers(exchange.request.headers), client_id, _NO_BACKEND),
         )
 
-    def _on_access_rejection(
-        self,
-        exchange: HttpExchange,
-        rule: CompiledRule,
-        forwarding: ForwardingInfo,
-        rejection: HttpResponse,
-        retry: HttpHandler,
-    ) -> None:
-        """Send the guard's rejection, unless downloading the token issuer's keys may change it. Raises ProblemError."""
-        assert rule.access_guard is not None
-        keys = rule.access_guard.key_set
+    async def _should_retry_access(
+        self, exchange: HttpExchange, guard: AccessGuard, forwarding: ForwardingInfo, rejection: HttpResponse
+    ) -> bool:
+        """Download the token issuer's keys if that may change a rejection, and return whether to check access again.
+
+        Some issuers, such as Keycloak, sign with a new key as soon as they publish it.
+
+        Raises:
+            ProblemError: Too many requests are waiting.
+        """
         # The guard returns 503 only if the token's key is unknown and the cached keys are missing or may be outdated.
         is_signing_key_unknown = rejection.status == 503
-        if is_signing_key_unknown and keys is not None and keys.may_have_new_key:
-            size = len(exchange.request.body or b"") + _measure_headers(forwarding.headers)
-            reservation = self._reserve(size, get_client_id(forwarding.client_address), _NO_BACKEND)
-            self._retry_after_jwks_refresh(keys, exchange, reservation, retry)
-        else:
-            self._reject(exchange, rule, rejection)
+        if not is_signing_key_unknown or guard.key_set is None or not guard.key_set.may_have_new_key:
+            return False
+        # Other requests share the download, so this client's disconnection must not cancel it.
+        disconnected = asyncio.Event()
+        exchange.on_disconnect(disconnected.set)
+        size = len(exchange.request.body or b"") + _measure_headers(forwarding.headers)
+        with self._reserve(size, get_client_id(forwarding.client_address), _NO_BACKEND):
+            await guard.key_set.refresh()
+        return not disconnected.is_set()
 
     def _build_preflight_response(self, port: int, hostname: str, request: RequestAttributes) -> HttpResponse | None:
         """Return the response to a CORS preflight, or None unless the announced request's rule has a CORS policy."""
@@ -360,76 +372,69 @@ class GatewayProxy:
         self._count_rejection(str(response.status))
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
 
-    def _retry_after_jwks_refresh(
-        self, keys: "JwksKeySet", exchange: HttpExchange, reservation: "_RequestReservation", handle: HttpHandler
-    ) -> None:
-        """Download the issuer's keys, and then handle the request again, holding `reservation` until then.
+    def _call(
+        self, exchange: HttpExchange, destination: Address | ServicePort, call: Call
+    ) -> Awaitable[HttpResponse | None]:
+        """Send a call for a client. The result is None if the client disconnects first, which cancels the call."""
+        response: asyncio.Future[HttpResponse | None] = asyncio.get_running_loop().create_future()
+        cancel_call = self._backend_client.call(destination, call, partial(resolve_future, response))
 
-        Some issuers, such as Keycloak, sign with a new key as soon as they publish it.
-        """
-        disconnected = asyncio.Event()
-        exchange.on_disconnect(disconnected.set)
+        # Cancelling the task instead could drop a response that has just arrived, and leave its stream open.
+        def on_disconnect() -> None:
+            if not response.done():
+                response.set_result(None)
+                cancel_call()
 
-        async def refresh_and_handle(_keep_alive: _RequestReservation) -> None:
-            await keys.refresh()
-            if not disconnected.is_set():
-                handle(exchange)
+        exchange.on_disconnect(on_disconnect)
+        return response
 
-        self._tasks.start(refresh_and_handle(reservation), "download a JWKS for a request")
-
-    def _authorize_status_request(
-        self,
-        exchange: HttpExchange,
-        forwarding: ForwardingInfo,
-        guard: AccessGuard,
-        on_decision: Callable[[Approval | HttpResponse], None],
-    ) -> None:
+    async def _authorize_status_request(
+        self, exchange: HttpExchange, forwarding: ForwardingInfo, guard: AccessGuard
+    ) -> Approval | HttpResponse | None:
         assert guard.authorizer is not None
         forwarding = forwarding._replace(headers=guard.set_identity_headers(forwarding.headers))
-        self._authorize(exchange, forwarding, guard.authorizer, on_decision)
+        return await self._authorize(exchange, forwarding, guard.authorizer)
 
-    def _authorize(
-        self,
-        exchange: HttpExchange,
-        forwarding: ForwardingInfo,
-        authorizer: ExternalAuthorizer,
-        on_decision: Callable[[Approval | HttpResponse], None],
-    ) -> None:
-        """Query the authorization server. `on_decision` is not called if the client disconnects first."""
+    async def _authorize(
+        self, exchange: HttpExchange, forwarding: ForwardingInfo, authorizer: ExternalAuthorizer
+    ) -> Approval | HttpResponse | None:
+        """Query the authorization server. Return its approval, a rejection, or None if the client has disconnected."""
         request = exchange.request
         destination = self._backend_client.resolve(authorizer.backend)
         # The server might check one of two credentials, and the app read the other.
         if sum(name.lower() == b"authorization" for name, _ in forwarding.headers) > 1:
-            on_decision(Problem(Code.BAD_HEADER, "the request has more than one Authorization header").as_response())
-            return
+            return Problem(Code.BAD_HEADER, "the request has more than one Authorization header").as_response()
         if destination is None:
-            on_decision(UNAVAILABLE_PROBLEM.as_response())
-            return
-
-        def on_response(response: HttpResponse) -> None:
-            on_decision(authorizer.decide(response, forwarding.headers))
-
+            return UNAVAILABLE_PROBLEM.as_response()
         call = authorizer.build_call(
             request.method, to_origin_form(request.target), forwarding.headers, forwarding.proto
         )
-        exchange.on_disconnect(self._backend_client.call(destination, call, on_response))
+        response = await self._call(exchange, destination, call)
+        return None if response is None else authorizer.decide(response, forwarding.headers)
 
-    def _on_authorization(
-        self, routed: _RoutedRequest, reservation: "_RequestReservation", decision: Approval | HttpResponse
-    ) -> None:
+    async def _authorize_and_forward(
+        self,
+        routed: _RoutedRequest,
+        reservations: ExitStack,
+        forwarding: ForwardingInfo,
+        authorizer: ExternalAuthorizer,
+    ) -> "_PendingRequest | None":
+        with self._reserve(routed.size, routed.client_id, str(authorizer.backend)):
+            decision = await self._authorize(routed.exchange, forwarding, authorizer)
         if isinstance(decision, HttpResponse):
             self._reject(routed.exchange, routed.rule, decision)
-            return
-        # `_forward` makes a second reservation, for the backend, so the headers and body must not be counted here too.
-        # The request does occupy two gateway slots until this callback is dropped.
-        reservation.release_request_memory()
+        if not isinstance(decision, Approval):
+            return None
         try:
-            self._forward(routed, split_headers(decision.request_headers), decision)
+            return self._forward(routed, reservations, split_headers(decision.request_headers), decision)
         except ProblemError as error:
             response = error.problem.as_response()
             self._reject(routed.exchange, routed.rule, response._replace(headers=response.headers + decision.cookies))
+            return None
 
-    def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, approval: Approval | None = None) -> None:
+    def _forward(
+        self, routed: _RoutedRequest, reservations: ExitStack, parsed_headers: SplitHeaders, approval: Approval | None
+    ) -> "_PendingRequest | None":
         """Choose a backend, apply the rule's filters, and send the call. Raises ProblemError."""
         exchange = routed.exchange
         rule = routed.rule
@@ -439,9 +444,9 @@ class GatewayProxy:
         if backend is None or destination is None:
             detail = "the matching route is invalid or has no valid backend service"
             self._reject(exchange, rule, problem_response(500, "No service", detail, "internal"))
-            return
+            return None
         address = Address(str(destination)) if isinstance(destination, ServicePort) else destination
-        reservation = self._reserve(routed.size, routed.client_id, address.service)
+        reservation = reservations.enter_context(self._reserve(routed.size, routed.client_id, address.service))
 
         admitted_headers = parsed_headers.headers
         upstream_path = routed.path
@@ -461,7 +466,7 @@ class GatewayProxy:
             principal_or_rejection = _identify_principal(routed, admitted_headers, approval)
             if isinstance(principal_or_rejection, HttpResponse):
                 self._reject(exchange, rule, principal_or_rejection)
-                return
+                return None
             principal = principal_or_rejection
         if has_idempotency_key and principal != ANONYMOUS:
             parsed_headers.headers.append(_build_key_owner_header(principal, admitted_headers, approval))
@@ -487,19 +492,19 @@ class GatewayProxy:
 
         retained_headers = request.headers if rule.is_async or rule.cors is not None else []
         cookies = None if approval is None else approval.cookies
-        pending_request = _PendingRequest(
+        exchange.release_request()
+        return _PendingRequest(
             proxy=self,
             exchange=exchange,
             rule=rule,
             backend=backend,
             reservation=reservation,
+            response=self._call(exchange, destination, call),
             principal=principal,
             request_headers=retained_headers,
             upload=request.stream,
             auth_cookies=cookies,
         )
-        exchange.release_request()
-        exchange.on_disconnect(self._backend_client.call(destination, call, pending_request.on_response))
 
     def _as_job(self, call: Call, timeout_ms: int | None) -> Call:
         clock = self._backend_client.sender.clock
@@ -507,7 +512,7 @@ class GatewayProxy:
         return replace(call, durable=JobOptions(), deadline_ms=deadline_ms)
 
     def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
-        """Reserve a slot and `size` bytes for a request that waits for `service`.
+        """Return a reservation of a slot and `size` bytes for a request to `service`. It must be entered at once.
 
         Raises:
             ProblemError: A limit is reached, either in total or for this client.
@@ -530,7 +535,7 @@ class GatewayProxy:
 
 
 class _RequestReservation:
-    """Holds a pending request's share of the request and memory limits, and releases it when garbage-collected."""
+    """Holds a pending request's share of the request and memory limits for one `with` block."""
 
     __slots__ = ("_client_id", "_gateway_slots", "_memory", "_service_slots", "_size_bytes")
 
@@ -540,24 +545,19 @@ class _RequestReservation:
         self._memory = memory
         self._size_bytes = size
         self._client_id = client
-        gateway_slots.take(client)
-        service_slots.take(client)
-        memory.reserve(size, client)
+
+    def __enter__(self) -> Self:
+        self._gateway_slots.take(self._client_id)
+        self._service_slots.take(self._client_id)
+        self._memory.reserve(self._size_bytes, self._client_id)
+        return self
 
     def release_request_memory(self) -> None:
         """Release the memory of the request's headers and body."""
         self._memory.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
         self._size_bytes = REQUEST_OVERHEAD_BYTES
 
-    def hold_for(self, stream: BodyStream) -> None:
-        """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
-        self.release_request_memory()
-        stream.add_done_callback(self._keep_alive)
-
-    def _keep_alive(self, _: object) -> None:
-        """Do nothing. While a stream holds this bound method as a callback, `__del__` cannot run."""
-
-    def __del__(self) -> None:
+    def __exit__(self, *_: object) -> None:
         self._gateway_slots.release(self._client_id)
         self._service_slots.release(self._client_id)
         self._memory.release(self._size_bytes, self._client_id)
@@ -572,6 +572,7 @@ class _PendingRequest:
     rule: CompiledRule
     backend: Backend
     reservation: _RequestReservation
+    response: Awaitable[HttpResponse | None]
     principal: Principal
     """The principal that may fetch the result of a `mode: async` request."""
     request_headers: Headers
@@ -580,7 +581,18 @@ class _PendingRequest:
     auth_cookies: Headers | None
     """The `Set-Cookie` headers of the authorization server."""
 
-    def on_response(self, response: HttpResponse) -> None:
+    async def respond(self) -> None:
+        """Send the response once it arrives, and return when its stream, if any, has ended."""
+        response = await self.response
+        if response is None:
+            return
+        response = self._filter_response(response)
+        self.exchange.respond(response)
+        if response.stream is not None:
+            self.reservation.release_request_memory()
+            await wait_until_done(response.stream)
+
+    def _filter_response(self, response: HttpResponse) -> HttpResponse:
         proxy = self.proxy
         rule = self.rule
         error_code = get_error_code(response)
@@ -598,14 +610,10 @@ class _PendingRequest:
                 restricts_addresses=rule.access_guard is not None and rule.access_guard.restricts_addresses,
             )
         status, headers, body, stream, _ = response
-        if stream is not None:
-            self.reservation.hold_for(stream)
         headers = self.backend.response_header_change.apply(strip_internal_headers(headers))
         if self.auth_cookies:
             headers = self.auth_cookies + headers
-        self.exchange.respond(
-            rule.apply_response_policy(HttpResponse(status, headers, body, stream), self.request_headers)
-        )
+        return rule.apply_response_policy(HttpResponse(status, headers, body, stream), self.request_headers)
 
 
 def _identify_principal(

@@ -36,15 +36,3 @@ class Slots:
             self._used_by_client[client_id] -= 1
             if not self._used_by_client[client_id]:
                 del self._used_by_client[client_id]
-
-
-class SlotReservation:
-    """Takes one slot, and releases it when garbage-collected."""
-
-    def __init__(self, slots: Slots, client_id: str) -> None:
-        self._slots = slots
-        self._client_id = client_id
-        slots.take(client_id)
-
-    def __del__(self) -> None:
-        self._slots.release(self._client_id)

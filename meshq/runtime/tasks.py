@@ -9,6 +9,8 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
+from meshq.core.streams import BodyStream
+
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -113,6 +115,13 @@ async def run_with_timeout(awaitable: Awaitable[object], timeout: float | None) 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
     """Wait up to `timeout` seconds for the event to be set. Return False if the wait timed out."""
     return await run_with_timeout(event.wait(), timeout)
+
+
+async def wait_until_done(body: BodyStream) -> None:
+    """Wait until the stream has an outcome."""
+    done = asyncio.Event()
+    body.add_done_callback(lambda _: done.set())
+    await done.wait()
 
 
 def noop(*_: object) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, cast
 
@@ -78,14 +79,14 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     )
     url = header_text(receipt, "Location") or ""
     exchange = FakeHttpExchange("GET", url)
-    async_results.handle_status_request(
+    await async_results.handle_status_request(
         cast(HttpExchange, exchange),
         CompiledConfig(RuleTable({}), lambda address: False, b"/jobs/", {}),
         url.encode(),
         ForwardingInfo([], "", b"http"),
         lambda _: True,
-        lambda *_: None,
-        object,
+        lambda _: asyncio.sleep(0),
+        nullcontext,
     )
     response = await exchange.wait_for_response()
     await async_results.close()
