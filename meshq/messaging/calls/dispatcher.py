@@ -4,7 +4,8 @@ A call reaches its holder in one of three ways, each with a section below:
 
 - Directly, in a batch to the instance's own queue. The message itself is the appointment.
 - As a *copy* in the shared queue. The instance that consumes the copy sends a *claim*, and the caller responds with a
-  *grant*, which appoints the instance, or with a *reset*, which makes it drop the copy.
+  *grant*, which appoints the instance, or with a *reset*, which makes it drop the copy. A call with a
+  large body has only a *placeholder* there, and is sent directly to the instance that claims it.
 - After waiting at the caller, when an instance offers *room* (backlog.py).
 """
 
@@ -123,7 +124,7 @@ class Dispatcher:
         return Publication(
             exchange=call.destination.exchange,
             routing_key=call.destination.key,
-            body=call.encoded_message,
+            body=self._encoder.encode_copy(call),
             message_id=call.id,
             kind="call",
             reply_to=self._broker.reply_to,
@@ -132,18 +133,29 @@ class Dispatcher:
         )
 
     def may_claim(self, call: PendingCall, claim: frames.Claim) -> bool:
+        if call.has_large_body and self._serves_other_major(call, claim.address.inbox):
+            return False  # the placeholder was moved from a stopped version, to whose topic the call would be sent
         target = self._balancer.get(call.route.topic, claim.address.inbox)
         now = self._clock.monotonic()
         return self._balancer.may_claim(target, call.route.topic, call.restriction, now, now - call.started_at)
 
+    def _serves_other_major(self, call: PendingCall, inbox: int) -> bool:
+        major = get_topic_major(call.route.topic)
+        instances = self._sender.snapshots.snapshot.get_instances(call.service)
+        return any(instance.inbox == inbox and major not in instance.majors for instance in instances)
+
     def on_claim(self, call: PendingCall, claim: frames.Claim, oldest_valid_copy: int) -> None:
-        """Grant or reset a claim."""
+        """Respond to a claim with a grant, with a reset, or with the call itself if its copy is a placeholder."""
         inbox = claim.address.inbox
         copy_number = claim.address.number
         now = self._clock.monotonic()
         decision = decide_claim(call.appointment, oldest_valid_copy, inbox, copy_number)
         if decision is ClaimDecision.RESET:
             self._inbox.send_reset(call.id, claim.address)
+            return
+        if call.has_large_body:
+            self.send_after_wait(call, self._balancer.get(call.route.topic, inbox), now)
+            self.flush()
             return
         if decision is ClaimDecision.APPOINT:
             appointment = Appointment(inbox, next(self._encoder.numbers), copy_number)

@@ -75,6 +75,7 @@ class CallEncoder:
 
         is_restricted = route.selector or route.selects_instances or app_request.capture
         encoded_message = encode(request)
+        large_body_bytes = count_large_body_bytes(request.body)
         return PendingCall(
             id=message.id,
             service=app_request.address.service,
@@ -82,13 +83,14 @@ class CallEncoder:
             route=route,
             destination=destination,
             encoded_message=encoded_message,
-            memory_bytes=len(encoded_message) - count_large_body_bytes(request.body),
+            memory_bytes=len(encoded_message) - large_body_bytes,
             deadline_ms=arrival_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,
             sequence=number,
             copy_number=number,
             is_idempotent=is_safe_to_retry(request),
+            has_large_body=large_body_bytes > 0,
             is_timeout_extensible=is_timeout_extensible,
             limits_only_waiting=limits_only_waiting,
             is_open_ended=is_open_ended,
@@ -125,11 +127,15 @@ class CallEncoder:
         request = call.decode_request().with_delivery(number=call.copy_number)
         call.encoded_message = encode(replace(request, remaining_ms=remaining_ms))
 
+    def encode_copy(self, call: PendingCall) -> bytes:
+        """Return the message for the call's queue. The broker would write a large body to the disk of every replica."""
+        return encode(replace(call.decode_request(), body=None)) if call.has_large_body else call.encoded_message
+
     def fit_to_broker(self, call: PendingCall) -> Problem | None:
         """Choose how the body of a waiting call travels. Return an error if the call is too large for the broker.
 
-        A large body stays here as a stream until the app reads it, so it fills neither the queue nor the memory of a
-        busy instance. A stream cannot be sent twice, so an idempotent call keeps its body if the broker accepts that.
+        A large body stays here as a stream until the app reads it, so it does not fill the memory of a busy instance.
+        A stream cannot be sent twice, so an idempotent call keeps its body if the broker accepts that.
         """
         max_bytes = self._sender.broker.max_message_bytes or sys.maxsize
         max_whole_bytes = max_bytes if call.is_idempotent else min(max_bytes, LARGE_BODY_BYTES)

@@ -2,7 +2,8 @@
 
 An instance may run a call only after the caller has appointed it as the call's *holder*. A call that was sent directly
 is its own appointment. For a *copy* of a call from the shared queue, the instance sends the caller a *claim*, and gets
-a *grant* (the appointment) or a *reset* (drop the copy). A later reset cancels the call.
+a *grant* (the appointment) or a *reset* (drop the copy). A later reset cancels the call. If the copy is only a
+*placeholder* for a call with a large body, the caller responds to the claim by sending that call directly.
 
 The holder ends its appointment with a reply, or with a *release*, which returns the call to the caller. Any of these
 messages can be lost, so the caller repeats its grant as a *probe*. The holder then reports that the call is running, or
@@ -189,6 +190,16 @@ class Holder:
         finally:
             if self._claims.get(key) is claim:
                 del self._claims[key]
+
+    def end_claim(self, origin: Origin, call_id: str) -> bool:
+        """Drop the claimed copy of a call that has now arrived directly. Return whether there was one."""
+        for (service, claimed_id, _), claim in self._claims.items():
+            is_same_call = claimed_id == call_id and service == origin.service and claim.user in (None, origin.user)
+            if is_same_call and not claim.hold_future.done():
+                claim.hold_future.set_result(None)
+                self._silent_caller_addresses.discard(origin.reply_to)
+                return True
+        return False
 
     async def _repeat_claim(self, reply_to: str, record: bytes) -> bool:
         """Repeat a claim until it is confirmed, and return False if this sidecar cannot publish.

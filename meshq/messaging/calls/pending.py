@@ -97,6 +97,8 @@ class PendingCall(AwaitedCall, kw_only=True):
 
     restriction: Restriction
     is_idempotent: bool
+    has_large_body: bool
+    """Whether the call's copies are *placeholders*, which lack the body and so must never be granted."""
     is_open_ended: bool
     """Whether the call's stream is exempt from the default idle timeout, as that of a gRPC call is."""
     limits_only_waiting: bool

@@ -218,6 +218,19 @@ async def test_operators_and_the_autoscaler_see_everything_that_waits_for_a_cana
     assert (await harness.depth(topology.split_queues(WORK)[1])).ready == 0
 
 
+async def test_waiting_call_with_a_large_body_moves_to_the_next_major_version(harness: Harness) -> None:
+    old = await start(harness)
+    web = await harness.start_client("web")
+    await old.api("PATCH /v1/self", json={"capacity": 0})
+    call = web.call("ocr", "PUT /", body=bytes(100_000))
+    new = await start(harness, "2.0.0")
+
+    await old.terminate()
+
+    assert (await call).status == 200
+    assert [len(request.body) for request in new.app.requests] == [100_000]
+
+
 async def test_purge_ends_the_calls_that_have_moved_to_the_next_major_version(harness: Harness) -> None:
     old, web = await start(harness), await harness.start_client("web")
     await old.api("PATCH /v1/self", json={"capacity": 0})

@@ -52,9 +52,3 @@ class InboundCall:
             self.interruption = decision
             if self.task is not None:
                 self.task.cancel()
-
-
-async def wait_until_done(body: BodyStream) -> None:
-    done = asyncio.Event()
-    body.add_done_callback(lambda _: done.set())
-    await done.wait()

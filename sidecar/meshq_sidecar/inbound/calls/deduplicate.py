@@ -20,8 +20,7 @@ from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.interfaces import StoreFullError, StoreUnavailableError
-from meshq.runtime.tasks import noop
-from meshq_sidecar.inbound.calls.call import wait_until_done
+from meshq.runtime.tasks import noop, wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.layers import explain_broken_upload
 from meshq_sidecar.inbound.calls.response_recorder import ResponseRecorder

@@ -25,9 +25,9 @@ from meshq.core.traffic.memory_budget import MemoryReservation, MemoryShare, cou
 from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_patient
 from meshq.interfaces import Delivery
 from meshq.messaging.calls.problems import PURGED
-from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future
+from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future, wait_until_done
 from meshq_sidecar.inbound.admission.call_line import Place
-from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
+from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.lease import Lease

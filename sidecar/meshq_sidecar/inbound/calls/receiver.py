@@ -45,9 +45,9 @@ from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.calls.holder import ClaimFailedError, Hold, Holder, Origin
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, wait_until_done
 from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
-from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
+from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.offers import RoomOffers
 from meshq_sidecar.inbound.calls.overload import InboundOverload
@@ -305,7 +305,7 @@ class CallReceiver:
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
     ) -> None:
-        can_accept = self._line.is_open and self._memory.try_reserve(delivery)
+        can_accept = self._line.is_open and self._memory.reserve_or_pause(delivery)
         for request, selector in requests:
             call = InboundCall(Place(self._line), Lease(delivery))
             message = self._build_message(source, request, selector, delivery, call)
@@ -313,15 +313,17 @@ class CallReceiver:
             hold = self.holder.accept(origin, request, call.cancel)
             if hold is None:
                 continue
-            offered_place = self._offers.take_place(message.reply_to) if can_accept else None
+            was_claimed = self.holder.end_claim(origin, request.id)  # the copy then leaves its place to the call
+            offered_place = self._offers.take_place(message.reply_to) if can_accept and not was_claimed else None
             if offered_place is not None:
                 call.place = offered_place
-            elif not (can_accept and self._line.has_room):
+            elif not (can_accept and (was_claimed or self._line.has_room)):
                 self.holder.release(hold, ReleaseReason.NOT_READY)
                 continue
             self._line.add(call.place)
             self._messages[call] = message
-            self._context.counters.record_fast_path_call(source.topic)
+            if not was_claimed:
+                self._context.counters.record_fast_path_call(source.topic)
             self._tasks.start(self._serve_direct(call, hold), "serve a call")
 
     def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:

@@ -121,6 +121,36 @@ async def test_large_calls_over_memory_budget_are_deferred_and_processed_once(ha
     assert await harness.depth(CALLS) == (0, 0)
 
 
+@pytest.mark.parametrize("method", ["POST", "PUT"])
+async def test_waiting_calls_keep_their_large_bodies_out_of_the_queue(harness: Harness, method: str) -> None:
+    orders, checkout = await start(harness, concurrency=1)
+    bodies = [bytes([number]) * 100_000 for number in range(5)]
+
+    calls = [checkout.call("orders", f"{method} /", body=body) for body in bodies]
+    await harness.settle()
+
+    queued = [
+        each.body for each in checkout.broker.published if each.routing_key == topology.call_routing_key("orders.v1")
+    ]
+    assert len(queued) == 4
+    assert max(map(len, queued)) < 1000
+    assert [request.body for request in await process(harness, orders, 5)] == bodies
+    assert [(await call).status for call in calls] == [200] * 5
+
+
+async def test_waiting_idempotent_call_with_a_large_body_is_retried_with_it(harness: Harness) -> None:
+    orders, checkout = await start(harness, concurrency=1)
+    await harness.set_route("orders", fastPath=False)
+    call = checkout.call("orders", "PUT /", body=LARGE_BODY)
+
+    (await orders.app.next_request()).reset()
+    retry = await orders.app.next_request()
+    retry.respond()
+
+    assert retry.body == LARGE_BODY
+    assert (await call).status == 200
+
+
 async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republished(harness: Harness) -> None:
     orders, checkout = await start(harness)
 
