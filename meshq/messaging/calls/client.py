@@ -55,7 +55,8 @@ BROKER_TRUST_SECONDS = 0.05
 
 RabbitMQ reveals a memory or disk alarm only once a message is published, and delivers that message after the alarm. A
 call that is stuck like this cannot pass through, because it would run twice. So after a longer silence, a ping tests
-the broker before a call with an unsafe method is sent directly.
+the broker before a call with an unsafe method is sent directly. The ping also keeps that call from an instance whose
+node has just been lost, where its outcome would be unknown.
 """
 
 
