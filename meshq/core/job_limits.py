@@ -17,9 +17,12 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
 
 from meshq.core.labels import split_labels
+from meshq.core.protocol.fields import VISIBLE_ASCII, matching
 from meshq.core.protocol.message import Request
 
 RATE_PATTERN = r"([1-9][0-9]{0,5})/([smh])"
@@ -43,11 +46,10 @@ class JobLimit(NamedTuple):
     default value is unset. Without a rate or a concurrency, it has no allowances, and only makes those values take turns.
     """
 
-    path: str = ""
-    label: str = ""
-    rate: str = ""
-    """Text that matches `RATE_PATTERN`, or ""."""
-    concurrency: int = 0
+    path: Annotated[str, VISIBLE_ASCII] = ""
+    label: Annotated[str, VISIBLE_ASCII] = ""
+    rate: Annotated[str, matching(f"|{RATE_PATTERN}")] = ""
+    concurrency: Annotated[int, Meta(ge=0, le=MAX_CONCURRENCY)] = 0
 
 
 class Allowance(NamedTuple):

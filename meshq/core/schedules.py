@@ -1,11 +1,11 @@
 """The schedules of a route policy. `meshq.messaging.scheduler` sends their jobs."""
 
 import json
-import re
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from meshq.core.labels import parse_labels, split_labels
+from meshq.core.protocol.fields import matching
 
 MAX_TOTAL_BYTES = 64 * 1024
 """The size of a service's schedules as compact JSON. Every sidecar that calls a service holds its policy in memory."""
@@ -32,10 +32,10 @@ PATH_PATTERN = '/[!"$-~]{0,199}'  # printable ASCII without the space and `#`
 class Schedule(NamedTuple):
     """A `POST` job that is sent to the policy's service at each time that matches `cron`."""
 
-    name: str
-    cron: str
-    time_zone: str
-    path: str
+    name: Annotated[str, matching(NAME_PATTERN)]
+    cron: Annotated[str, matching(CRON_PATTERN)]
+    time_zone: Annotated[str, matching(TIME_ZONE_PATTERN)]
+    path: Annotated[str, matching(PATH_PATTERN)]
     body: bytes
     """JSON, or b"" for no body."""
     labels: str
@@ -53,27 +53,12 @@ def schedule_as_json(schedule: Schedule) -> dict[str, Any]:
     return result
 
 
-def decode_schedule(value: Mapping[str, Any]) -> Schedule:
-    """Reverse `schedule_as_json`. The limits are checked again, because a shared Redis login can write any policy.
-
-    Raises:
-        ValueError: A value is invalid. One of the wrong type raises TypeError or AttributeError instead.
-    """
-
-    def get_text(key: str, pattern: str, default: str = "") -> str:
-        text: str = value.get(key, default)
-        if not re.fullmatch(pattern, text):
-            raise ValueError(f"a schedule has an invalid {key}")
-        return text
-
-    return Schedule(
-        name=get_text("name", NAME_PATTERN),
-        cron=get_text("cron", CRON_PATTERN),
-        time_zone=get_text("timeZone", TIME_ZONE_PATTERN, DEFAULT_TIME_ZONE),
-        path=get_text("path", PATH_PATTERN),
-        body=encode_body(value.get("body")),
-        labels=encode_labels(value.get("labels") or {}),
-    )
+def check_stored_schedules(schedules: Sequence[Schedule]) -> None:
+    """Check the limits again, because a shared Redis login can write any policy. Raise ValueError if one is exceeded."""
+    check_total_size(schedules)
+    for schedule in schedules:
+        encode_body(json.loads(schedule.body or b"null"))
+        encode_labels(split_labels(schedule.labels))
 
 
 def check_total_size(schedules: Sequence[Schedule]) -> Sequence[Schedule]:

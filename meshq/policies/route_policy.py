@@ -1,7 +1,7 @@
 """The user-facing route policy: the body of `PUT /v1/routes/<service>`, and the file of `meshq route set`.
 
-`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `route_policy_codec.policy_as_json` returns its
-normalised form, which the registry stores and the API returns.
+`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `route_policy_json.policy_as_json` returns its
+normalised form, which the API returns.
 """
 
 import re
@@ -31,6 +31,7 @@ from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import (
     CLIENT_AFFINITY,
+    LINK_PATTERN,
     MAX_BACKLOG_LIMIT,
     MAX_RETRY_DELAYS,
     MAX_TRAFFIC_WEIGHT,
@@ -38,8 +39,8 @@ from meshq.core.registry.route_policy import (
     WhenAbsent,
     default_when_absent,
 )
-from meshq.core.registry.route_policy_codec import LINK_PATTERN, parse_date_or_time_ms
 from meshq.policies.model import StrictModel
+from meshq.policies.route_policy_json import parse_date_or_time_ms
 from meshq.policies.scaling_policy import ServiceScaling
 from meshq.policies.types import (
     MAX_VERSIONS,

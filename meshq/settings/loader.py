@@ -26,7 +26,7 @@ from meshq.core.hosts import split_server_url
 from meshq.core.names import Version, parse_event
 from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.instance_updates import merge_metadata
-from meshq.core.registry.route_policy_codec import parse_retry_policy
+from meshq.core.registry.route_policy import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
 from meshq.core.subscriptions.parser import parse_subscriptions, validate_path
 from meshq.core.traffic.sinks import parse_sinks, parse_workers

@@ -33,7 +33,7 @@ from meshq.cli.targets import Target, describe_unregistered, open_client_for, pa
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.registry.route_policy import WhenAbsent
-from meshq.core.registry.route_policy_codec import POLICY_KEYS
+from meshq.policies.route_policy_json import POLICY_KEYS
 
 if TYPE_CHECKING:
     from meshq.policies.yaml_file import YamlDocument

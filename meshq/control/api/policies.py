@@ -18,8 +18,8 @@ from meshq.core.names import format_service
 from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, format_owners
-from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
+from meshq.policies.route_policy_json import policy_as_json
 
 POLICY_PATH = "/v1/routes/{service}"
 # The normalised form is a valid RoutePolicy. It is not a `response_model`, which would convert its values again.

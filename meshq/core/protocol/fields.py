@@ -52,3 +52,8 @@ class WireStruct(Struct, frozen=True, omit_defaults=True, tag_field="k"):
 
     def validate(self) -> None:
         """Check a decoded record for what its field types cannot express. Raise `DecodeError` if it is invalid."""
+
+
+def matching(pattern: str) -> Meta:
+    """Return the constraint that a whole string matches `pattern`."""
+    return Meta(pattern=rf"\A(?:{pattern})\Z")

@@ -1,26 +1,37 @@
 """A service's route policy: traffic splitting, behaviour without a ready instance, and allowed callers.
 
-`route_policy_codec` serialises policies, and `meshq.core.traffic.routing` applies them.
+`route_policy_codec` derives the stored form and its validation from these types, and `meshq.core.traffic.routing` applies them.
 """
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from types import MappingProxyType
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from meshq.core.job_limits import JobLimit
-from meshq.core.names import Version
+from meshq.core.names import MAX_MAJOR_VERSION, SERVICE_ID_PATTERN, Version
+from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
+from meshq.core.protocol.fields import matching
 from meshq.core.scaling.model import ScalingPolicies
 from meshq.core.schedules import Schedule
+from meshq.core.units import parse_duration_ms
 
 MAX_TRAFFIC_WEIGHT = 1_000_000
 MAX_BACKLOG_LIMIT = 2**31 - 1
 CLIENT_AFFINITY = "client"
 MAX_RETRY_DELAYS = 98
 """The maximum number of retry delays: one before each attempt except the first."""
+LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
+"""The pattern of a deprecation link: an HTTP(S) URL without the characters " < >, which break a Link header."""
+
+_Major = Annotated[int, Meta(ge=0, le=MAX_MAJOR_VERSION)]
+_Weight = Annotated[int, Meta(ge=0, le=MAX_TRAFFIC_WEIGHT)]
+_TimestampMs = Annotated[int, Meta(ge=0, lt=253_402_300_800_000)]  # before the year 10000
+_RetryDelay = Annotated[float, Meta(ge=0, le=MAX_CALL_DELAY_SECONDS)]
 
 
 class WhenAbsent(Enum):
@@ -38,8 +49,8 @@ def default_when_absent(fallback: Collection[int]) -> WhenAbsent | None:
 class Mirror(NamedTuple):
     """Traffic mirroring: `percent` of the calls are copied to major version `to`, whose responses are discarded."""
 
-    to: int
-    percent: float
+    to: _Major
+    percent: Annotated[float, Meta(ge=0, le=100)]
 
 
 class PreviewCondition(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -57,7 +68,7 @@ class Subset(NamedTuple):
     version: Version | None
     labels: tuple[tuple[str, str], ...]
     """Sorted pairs that must be in `Instance.metadata`."""
-    weight: int
+    weight: _Weight
     when: tuple[PreviewCondition, ...] = ()
     """A call that meets any of these goes to this subset, whatever the weights."""
 
@@ -72,11 +83,11 @@ class Subset(NamedTuple):
 class Deprecation(NamedTuple):
     """A deprecation notice, added to every response of the version (RFC 9745, RFC 8594)."""
 
-    since_ms: int
+    since_ms: _TimestampMs
     """When the version was deprecated, in Unix milliseconds."""
-    sunset_ms: int | None = None
+    sunset_ms: _TimestampMs | None = None
     """When the version will be removed, in Unix milliseconds."""
-    link: str = ""
+    link: Annotated[str, matching(f"|{LINK_PATTERN}")] = ""
     """The URL of a page with migration advice."""
 
 
@@ -86,8 +97,38 @@ class RetryPolicy(NamedTuple):
     If there are more retries than delays, the last delay is used for the remaining retries.
     """
 
-    attempts: int = 5
-    delays: tuple[float, ...] = (1.0, 5.0, 30.0, 120.0)
+    attempts: Annotated[int, Meta(ge=1, le=MAX_RETRY_DELAYS + 1)] = 5
+    delays: Annotated[tuple[_RetryDelay, ...], Meta(min_length=1, max_length=MAX_RETRY_DELAYS)] = (
+        1.0,
+        5.0,
+        30.0,
+        120.0,
+    )
+
+
+def parse_retry_policy(value: object) -> RetryPolicy:
+    """Parse `5:1s,5s,30s,2m` or `{attempts: 5, delays: [1s, 5s, 30s, 2m]}`. Raise ValueError if it is invalid."""
+    if isinstance(value, Mapping):
+        attempts = str(value.get("attempts", 5))
+        raw_delays = value.get("delays", ("1s", "5s", "30s", "2m"))
+        if not value.keys() <= {"attempts", "delays"} or not isinstance(raw_delays, list | tuple):
+            raise ValueError("expected a map such as {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
+        delays = [str(delay) for delay in raw_delays]
+    else:
+        attempts, _, rest = str(value).partition(":")
+        delays = [delay for delay in rest.split(",") if delay]
+    if not re.fullmatch(r"[1-9][0-9]?", attempts, re.ASCII):
+        raise ValueError(f"{attempts[:40]!r} is not a number of attempts from 1 to 99, as in 5:1s,5s,30s,2m")
+    if len(delays) > MAX_RETRY_DELAYS:
+        raise ValueError(f"{len(delays)} retry delays are more than the limit of {MAX_RETRY_DELAYS}")
+    return RetryPolicy(int(attempts), tuple(_parse_delay(delay) for delay in delays) or RetryPolicy().delays)
+
+
+def _parse_delay(text: str) -> float:
+    milliseconds = parse_duration_ms(text)
+    if milliseconds > MAX_CALL_DELAY_SECONDS * 1000:
+        raise ValueError(f"retry delay {text[:40]!r} is longer than 12 days")
+    return milliseconds / 1000
 
 
 class Owner(Struct, frozen=True, kw_only=True):
@@ -111,42 +152,42 @@ class Policy:
 
     service: str
     _: KW_ONLY
-    weights: Mapping[int, int] = field(default_factory=lambda: MappingProxyType({}))
+    current: _Major | None = None
+    """The major version for unversioned calls if there are no weights; None selects it automatically."""
+    weights: Mapping[_Major, _Weight] = field(default_factory=lambda: MappingProxyType({}))
     """Each major version's share of the unversioned calls. Versions that are not listed receive none."""
-    sticky: str = ""
+    split: tuple[Subset, ...] = ()
+    """Empty, or the two subsets of a major version's instances that share its messages by weight."""
+    sticky: Annotated[str, matching("[!-~]*")] = ""
     """The lower-case name of the header for sticky routing, or "". Equal values are routed to the same version."""
+    affinity: Annotated[str, matching(f"|{CLIENT_AFFINITY}|header:[!-~]+")] = ""
+    """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
+    outlier_detection: bool = True
     mirror: Mirror | None = None
-    fallback: tuple[int, ...] = ()
+    fallback: tuple[_Major, ...] = ()
     """Fallback major versions in order of preference, for unversioned calls under `WhenAbsent.FALLBACK`."""
     when_absent: WhenAbsent | None = None
     """None is like `WAIT`, except for calls that the sidecar has captured on their way to a Kubernetes Service.
 
     By default, those wait only if a pod is expected (`meshq.core.traffic.capture.should_wait_for_pod`).
     """
-    deprecated: Mapping[int, Deprecation] = field(default_factory=lambda: MappingProxyType({}))
-    timeout_ms: int | None = None
+    deprecated: Mapping[_Major, Deprecation] = field(default_factory=lambda: MappingProxyType({}))
+    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_TIMEOUT_MS)] | None = None
     """The timeout for calls that do not set one."""
     retry: RetryPolicy | None = None
-    backlog_limit: int | None = None
-    allow: frozenset[str] | None = None
-    """The services that may call this one; None allows all."""
-    scale: ScalingPolicies | None = None
-    """The scaling policy; None selects the defaults of `ScalingPolicy`."""
-    current: int | None = None
-    """The major version for unversioned calls if there are no weights; None selects it automatically."""
-    owners: tuple[Owner, ...] = ()
-    """The resources that define this policy, all in one cluster. If there are any, the control API rejects changes."""
+    backlog_limit: Annotated[int, Meta(ge=0, le=MAX_BACKLOG_LIMIT)] | None = None
+    limits: tuple[JobLimit, ...] = ()
+    schedules: tuple[Schedule, ...] = ()
     fast_path: bool = True
     """Whether request-reply calls go directly to an instance's own queue while that instance has capacity."""
     peer_to_peer: bool = False
     """Whether those calls may bypass the broker, on a connection between the two sidecars."""
-    split: tuple[Subset, ...] = ()
-    """Empty, or the two subsets of a major version's instances that share its messages by weight."""
-    outlier_detection: bool = True
-    affinity: str = ""
-    """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
-    limits: tuple[JobLimit, ...] = ()
-    schedules: tuple[Schedule, ...] = ()
+    allow: frozenset[Annotated[str, matching(SERVICE_ID_PATTERN)]] | None = None
+    """The services that may call this one; None allows all."""
+    scale: ScalingPolicies | None = None
+    """The scaling policy; None selects the defaults of `ScalingPolicy`."""
+    owners: tuple[Owner, ...] = ()
+    """The resources that define this policy, all in one cluster. If there are any, the control API rejects changes."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

@@ -11,6 +11,9 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
+from typing import Annotated
+
+from msgspec import Meta
 
 SAMPLE_INTERVAL_SECONDS = 5.0
 """Time between samples. RabbitMQ's statistics and registry heartbeats use the same interval."""
@@ -25,6 +28,8 @@ DEFAULT_STARTUP_SECONDS = 12.0
 """Startup time assumed for a replica until one has been measured."""
 NO_OTHER_WORK = ""
 """The value of `Sample.other_work` if only queued messages could require an instance."""
+
+_Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 
 
 def round_up(replicas: float) -> int:
@@ -50,13 +55,13 @@ class ScalingPolicy:
         is_min_set: Whether `min` is explicit. If not, it is 1 for a workload that a Kubernetes Service selects.
     """
 
-    wait: float = 10.0
-    quantile: float = 0.95
-    min: int = 0
-    max: int = DEFAULT_MAX_REPLICAS
-    lead: float | None = None
-    idle: float | None = None
-    stabilization: float | None = None
+    wait: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
+    quantile: Annotated[float, Meta(gt=0, lt=1)] = 0.95
+    min: Annotated[int, Meta(ge=0)] = 0
+    max: Annotated[int, Meta(ge=1, le=MAX_REPLICAS)] = DEFAULT_MAX_REPLICAS
+    lead: _Seconds | None = None
+    idle: _Seconds | None = None
+    stabilization: _Seconds | None = None
     is_min_set: bool = field(default=False, compare=False)
 
 

@@ -17,7 +17,6 @@ from pydantic import ValidationError
 from meshq.core.names import format_service
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Owner, Policy, Subset, format_owners
-from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster, ErrorLog, describe_disabled_namespace, format_now, join_service
 from meshq.kube.controller.split_rules import parse_rules
 from meshq.kube.gateway_api import (
@@ -32,6 +31,7 @@ from meshq.kube.gateway_api import (
 )
 from meshq.kube.watch import KubeObject, ObjectCache, get_namespaced_name
 from meshq.policies.route_policy import RoutePolicy
+from meshq.policies.route_policy_json import policy_as_json
 
 CONTROLLER_NAME = "meshq.io/controller"
 API_PATH = "/apis/gateway.networking.k8s.io/v1"

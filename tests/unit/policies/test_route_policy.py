@@ -9,10 +9,11 @@ import pytest
 from pydantic import ValidationError
 from ruamel.yaml import YAML
 
-from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.registry.route_policy_codec import decode_policy, parse_retry_policy, policy_as_json
+from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent, parse_retry_policy
+from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
+from meshq.policies.route_policy_json import policy_as_json
 from meshq.policies.scaling_policy import parse_text_settings
 from meshq.registry.redis.records import decode_route_policy
 from tests.support.policies import parse_policy
@@ -302,7 +303,7 @@ def test_versions_inherit_the_scaling_targets_of_the_service() -> None:
     assert policy.scale.get_policy(2) == ScalingPolicy(2.5, 0.99, 1, 30, 8.0, 120.0, 0.0)
     assert policy.scale.get_policy(1) == ScalingPolicy(2.5, 0.99, 0, 2, 8.0, 120.0, 0.0)
     assert policy_as_json(policy)["scale"] == scale
-    assert decode_policy("orders", policy_as_json(policy)) == (policy, "")
+    assert decode_policy("orders", encode_policy(policy)) == (policy, "")
 
 
 def test_scaling_settings_from_cli_options_accept_numbers_as_strings() -> None:
@@ -316,12 +317,15 @@ def test_scaling_settings_from_cli_options_accept_numbers_as_strings() -> None:
     [
         {"weights": {"1": 0}},
         {"weights": {"1": -1, "2": 5}},
-        {"mirror": {"to": "2", "percent": float("nan")}},
-        {"deprecated": {"1": {"since": "2027-01-01", "link": "https://a/\r\nX: y"}}},
-        {"fallback": "12", "whenAbsent": "fallback"},
-        {"timeout": "0s", "backlogLimit": True, "sticky": "header:\ud800"},
-        {"scale": {"min": 3, "max": 2}},
-        {"scale": {"wait": "0s"}},
+        {"mirror": [2, float("nan")]},
+        {"deprecated": {"1": [0, None, "https://a/\r\nX: y"]}},
+        {"deprecated": {"1": [0, None, "https://a/\n"]}},
+        {"fallback": "12", "when_absent": "fallback"},
+        {"timeout_ms": 0, "backlog_limit": True, "sticky": "\ud800"},
+        {"scale": {"default": {"min": 3, "max": 2}}},
+        {"scale": {"default": {"wait": 0}}},
+        {"split": [[[1, 0, 0, ["\n"], ""], [], 1], [None, [], 1]]},
+        {"schedules": [["daily", "@daily", "UTC", "/", "ew==", ""]]},  # the body is `{`
     ],
 )
 def test_policy_decoder_skips_corrupt_keys_and_keeps_valid_ones(corrupt: dict[str, Any]) -> None:
@@ -372,10 +376,10 @@ def test_fallback_list_without_effect_produces_a_warning(when_absent: str) -> No
 def test_policy_from_a_newer_release_keeps_the_keys_this_release_understands() -> None:
     later = {
         "allow": ["shop"],
-        "fallback": ["1"],
+        "fallback": [1],
         "quota": {"shop": 100},
-        "scale": {"max": 3, "spot": True},
-        "whenAbsent": "queue-elsewhere",
+        "scale": {"default": {"max": "unlimited"}},
+        "when_absent": "queue-elsewhere",
     }
     understood = parse_policy("orders", {"allow": ["shop"], "fallback": ["1"]})
     assert decode_route_policy("orders", json.dumps(later).encode()) == (understood, "")
@@ -384,8 +388,8 @@ def test_policy_from_a_newer_release_keeps_the_keys_this_release_understands() -
 @pytest.mark.parametrize(
     ("stored", "understood"),
     [
-        ('{"allow": {"shop": "GET"}, "timeout": "3s", "quota.of": 1}', {"timeout": "3s"}),
-        ('{"allow": [{"service": "shop"}], "whenAbsent": "fallback", "fallback": {"1": 90}}', {}),
+        ('{"allow": {"shop": "GET"}, "timeout_ms": 3000, "quota.of": 1}', {"timeout": "3s"}),
+        ('{"allow": [{"service": "shop"}], "when_absent": "fallback", "fallback": {"1": 90}}', {}),
         ('{"allow": null}', {}),
         ('{"allow": "shop"}', {}),
         ('["shop"]', {}),

@@ -8,12 +8,12 @@ import pytest
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import Owner, Policy, Subset
-from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
+from meshq.policies.route_policy_json import policy_as_json
 from meshq.runtime.clock import SystemClock
 from tests.support.fakes.kube_objects import KubeObjects
 from tests.support.registries import create_registry
