@@ -151,6 +151,15 @@ class CallLine:
         self.add(place)
         return place
 
+    def transfer(self, place: Place) -> Place:
+        """Return a new place that has taken over any slot of `place`, without a job getting that slot in between."""
+        successor = Place(self)
+        successor.has_slot = place.has_slot
+        place.has_slot = False
+        self._waiting.pop(place, None)
+        self.add(successor)
+        return successor
+
     def try_enter_from_queue(self) -> Place | None:
         """Admit a call that the broker has already delivered, up to twice the lookahead. Otherwise return None."""
         max_count = self._slots.limit + 2 * self._lookahead

@@ -52,20 +52,25 @@ class CallMemory:
     def __init__(self, budget: MemoryBudget, on_change: Callable[[], None]) -> None:
         self.share = MemoryShare(budget)
         self.is_full = False
-        """Whether the instance takes no calls from its queue, because a call that it has received did not fit."""
+        """Whether the instance takes no calls from its queue, because the first one there does not fit."""
         self._on_change = on_change
 
-    def reserve_or_pause(self, delivery: Delivery) -> bool:
-        """Reserve memory for a delivery. A refusal sets `is_full`, because its calls would return through the queue."""
+    def try_reserve(self, delivery: Delivery) -> bool:
         size = len(delivery.body)
-        fits = size < LARGE_BODY_BYTES or self.share.has_capacity(BODY_COPIES_IN_MEMORY * size)
-        if fits and not self.share.is_exhausted:
-            _attach_reservation(self.share, delivery, size)
+        is_large = size >= LARGE_BODY_BYTES
+        if self.share.is_exhausted or (is_large and not self.share.has_capacity(BODY_COPIES_IN_MEMORY * size)):
+            return False
+        _attach_reservation(self.share, delivery, size)
+        return True
+
+    def reserve_or_pause(self, delivery: Delivery) -> bool:
+        """Like `try_reserve`, for a queued call. The broker would redeliver it at once, so a refusal sets `is_full`."""
+        if self.try_reserve(delivery):
             return True
         if not self.is_full:
             self.is_full = True
             resume_soon = partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
-            self.share.call_when_available(BODY_COPIES_IN_MEMORY * size, resume_soon)
+            self.share.call_when_available(BODY_COPIES_IN_MEMORY * len(delivery.body), resume_soon)
             self._on_change()
         return False
 

@@ -5,7 +5,8 @@ The caller's sidecar tracks each call, and *appoints* one instance at a time to 
 
 - Directly (the fast path, `on_records`): the caller has already appointed this instance.
 - As a copy in the topic's queue (`_on_queued_call`): this instance sends a *claim* to the caller, and runs the call
-  only after the caller's *grant*. A redelivered copy therefore cannot start the call twice.
+  only after the caller's *grant*. A redelivered copy therefore cannot start the call twice. If the copy is a
+  *placeholder* for a call with a large body, the caller sends that call directly instead of a grant.
 - From that queue, but *without a caller* that tracks it: a mirrored call, or a call from an external AMQP client.
 
 Each call takes a *place* in the line for the app (`CallLine`). `serve` then passes it to the app and returns a
@@ -118,10 +119,7 @@ class CallReceiver:
                 await self._settle_unclaimed(call, queue, has_backlog)
                 return
             queue.acknowledge(call.lease.delivery, has_backlog)
-            decision = await self._serve_held(call, hold)
-            self._overload.record_outcome(call, self._messages[call], decision, was_queued=True)
-            if isinstance(decision, Release):
-                self._context.counters.record_requeue(self._messages[call].source.topic)
+            self._record_queued_outcome(call, await self._serve_held(call, hold))
         except ClaimFailedError:
             call.lease.delivery.requeue()
         finally:
@@ -139,13 +137,20 @@ class CallReceiver:
         call.place.leave()
         queue.acknowledge(message.lease.delivery, has_backlog)
 
-    async def _serve_direct(self, call: InboundCall, hold: Hold) -> None:
+    async def _serve_direct(self, call: InboundCall, hold: Hold, *, was_queued: bool) -> None:
         try:
             decision = await self._serve_held(call, hold)
-            if call.interruption is not None or not isinstance(decision, HttpResponse):
+            if was_queued:
+                self._record_queued_outcome(call, decision)
+            elif call.interruption is not None or not isinstance(decision, HttpResponse):
                 self._overload.record_outcome(call, self._messages[call], decision, was_queued=False)
         finally:
             self._forget(call)
+
+    def _record_queued_outcome(self, call: InboundCall, decision: CallDecision) -> None:
+        self._overload.record_outcome(call, self._messages[call], decision, was_queued=True)
+        if isinstance(decision, Release):
+            self._context.counters.record_requeue(self._messages[call].source.topic)
 
     def _forget(self, call: InboundCall) -> None:
         del self._messages[call]
@@ -305,7 +310,7 @@ class CallReceiver:
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
     ) -> None:
-        can_accept = self._line.is_open and self._memory.reserve_or_pause(delivery)
+        can_accept = self._line.is_open and self._memory.try_reserve(delivery)
         for request, selector in requests:
             call = InboundCall(Place(self._line), Lease(delivery))
             message = self._build_message(source, request, selector, delivery, call)
@@ -313,18 +318,32 @@ class CallReceiver:
             hold = self.holder.accept(origin, request, call.cancel)
             if hold is None:
                 continue
-            was_claimed = self.holder.end_claim(origin, request.id)  # the copy then leaves its place to the call
-            offered_place = self._offers.take_place(message.reply_to) if can_accept and not was_claimed else None
-            if offered_place is not None:
-                call.place = offered_place
-            elif not (can_accept and (was_claimed or self._line.has_room)):
+            was_queued = self.holder.end_claim(origin, request.id)
+            place = self._find_place(message, was_queued=was_queued) if can_accept else None
+            if place is None:
                 self.holder.release(hold, ReleaseReason.NOT_READY)
+                if was_queued:
+                    self._context.counters.record_requeue(source.topic)
+                if was_queued and self._line.is_open:  # it lacks memory, and its next placeholder would come at once
+                    self._memory.pause_for(delivery)
                 continue
-            self._line.add(call.place)
+            call.place = place
+            self._line.add(place)
             self._messages[call] = message
-            if not was_claimed:
+            if not was_queued:
                 self._context.counters.record_fast_path_call(source.topic)
-            self._tasks.start(self._serve_direct(call, hold), "serve a call")
+            self._tasks.start(self._serve_direct(call, hold, was_queued=was_queued), "serve a call")
+
+    def _find_place(self, message: Message, *, was_queued: bool) -> Place | None:
+        """Return a place for a direct call: that of its placeholder, an offered one, or a new one if there is room."""
+        if was_queued:
+            placeholder = next(
+                call
+                for call, copy in reversed(self._messages.items())
+                if (copy.request.id, copy.sender.verified_name) == (message.request.id, message.sender.verified_name)
+            )
+            return self._line.transfer(placeholder.place)
+        return self._offers.take_place(message.reply_to) or (Place(self._line) if self._line.has_room else None)
 
     def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:
         call = InboundCall(place or Place(self._line), Lease(delivery))

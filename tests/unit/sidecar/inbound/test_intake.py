@@ -138,6 +138,17 @@ async def test_waiting_calls_keep_their_large_bodies_out_of_the_queue(harness: H
     assert [(await call).status for call in calls] == [200] * 5
 
 
+async def test_waiting_call_with_a_large_body_takes_turns_with_a_backlog_of_jobs(harness: Harness) -> None:
+    orders, checkout = await start(harness, concurrency=1)
+    orders.app.respond_with(after=1)
+    for _ in range(10):
+        await checkout.send("orders")
+
+    response = await checkout.call("orders", "PUT /", body=LARGE_BODY, headers={"Meshq-Timeout": "5s"})
+
+    assert response.status == 200
+
+
 async def test_waiting_idempotent_call_with_a_large_body_is_retried_with_it(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=1)
     await harness.set_route("orders", fastPath=False)
