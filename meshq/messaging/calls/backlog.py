@@ -37,8 +37,8 @@ An instance keeps a report until its offer. Repeating it only covers a lost fram
 """
 
 
-class _RoomRequest(NamedTuple):
-    """The last `Waiting` frame to an instance."""
+class _OverflowReport(NamedTuple):
+    """The last report to an instance. It is sent as a `Waiting` frame."""
 
     priority: int
     reply_to: str
@@ -59,7 +59,7 @@ class Backlog:
         self._dispatcher = dispatcher
         self._timers = timers
         self.lines: dict[LineKey, WaitingLine] = {}
-        self._requests: dict[Target, _RoomRequest] = {}
+        self._last_reports: dict[Target, _OverflowReport] = {}
         self._repeat_due_at = 0.0
         self._is_update_scheduled = False
 
@@ -81,7 +81,7 @@ class Backlog:
             yield
         finally:
             self._remove(call)
-            if call.is_queued or not line.overflow:  # otherwise there is neither a free copy nor anything to report
+            if call.is_queued or not line.overflow:  # only then can the queue be refilled, or a report change
                 self._schedule_update()
 
     def review_claim(self, call: PendingCall, claim: frames.Claim) -> None:
@@ -111,7 +111,7 @@ class Backlog:
         )
 
     def tick(self) -> None:
-        """Repeat the requests for room, and wake the calls that should no longer wait for their instances."""
+        """Repeat the overflow reports, and wake the calls that should no longer wait for their instances."""
         self._update()
         self._repeat_reports(self._clock.monotonic())
         for line in self.lines.values():
@@ -142,7 +142,7 @@ class Backlog:
         if self._is_update_scheduled:
             return
         now = self._clock.monotonic()
-        if self._requests or any(line.overflow or line.wants_room(now) for line in self.lines.values()):
+        if self._last_reports or any(line.overflow or line.wants_room(now) for line in self.lines.values()):
             self._is_update_scheduled = True
             asyncio.get_running_loop().call_soon(self._update)
 
@@ -151,7 +151,7 @@ class Backlog:
         now = self._clock.monotonic()
         self._refresh_lines(now)
         self._refill_queues(now)
-        self._request_room(now)
+        self._report_overflow(now)
 
     # --- lines --------------------------------------------------------------------------------------------------------
 
@@ -232,7 +232,7 @@ class Backlog:
 
     # --- the queue ----------------------------------------------------------------------------------------------------
 
-    def _count_free_copies(self, topic: str) -> int:
+    def _count_remaining_queue_quota(self, topic: str) -> int:
         return MAX_QUEUED_CALLS - sum([line.queued_count for line in self.lines.values() if line.key.topic == topic])
 
     def _may_queue_new_call(self, line: WaitingLine, now: float) -> bool:
@@ -246,7 +246,7 @@ class Backlog:
             is_ahead = other.key.topic == line.key.topic and other.key.priority >= line.key.priority
             if is_ahead and other.overflow and other.may_queue and not other.calls[-1].is_queued:
                 return False
-        return self._count_free_copies(line.key.topic) > 0
+        return self._count_remaining_queue_quota(line.key.topic) > 0
 
     def _refill_queues(self, now: float) -> None:
         lines = [line for line in self.lines.values() if self._should_refill(line, now)]
@@ -271,7 +271,7 @@ class Backlog:
         return now >= line.refill_due_at and (self._is_snapshot_stale or not avoids_queue)
 
     def _try_enqueue_next(self, line: WaitingLine, now: float) -> bool:
-        if self._count_free_copies(line.key.topic) <= 0:
+        if self._count_remaining_queue_quota(line.key.topic) <= 0:
             return False
         call = line.get_next_overflow(now)
         call.is_invited = line.has_only_late_calls(now)
@@ -281,12 +281,12 @@ class Backlog:
 
     @property
     def _is_snapshot_stale(self) -> bool:
-        """Whether instances may have started to which only the queue leads."""
+        """Whether the snapshot may lack new instances, which only queued calls can reach."""
         return self._sender.snapshots.snapshot.stale
 
     # --- offers -------------------------------------------------------------------------------------------------------
 
-    def _request_room(self, now: float) -> None:
+    def _report_overflow(self, now: float) -> None:
         """Report the overflow to each instance for which it has changed."""
         priorities: dict[Target, int] = {}
         for line in self.lines.values():
@@ -294,33 +294,33 @@ class Backlog:
                 priority = line.get_priority(now)
                 for target in line.targets:
                     priorities[target] = max(priority, priorities.get(target, priority))
-        for target in [target for target in self._requests if target not in priorities]:
-            self._send_waiting(target, now)
+        for target in [target for target in self._last_reports if target not in priorities]:
+            self._send_report(target, now)
         for target, priority in priorities.items():
-            last = self._requests.get(target)
+            last = self._last_reports.get(target)
             if last is None:
                 target.on_sent(now)  # it is pinged unless it responds
             if last is None or last.priority != priority or last.reply_to != self._sender.broker.reply_to:
-                self._send_waiting(target, now)
+                self._send_report(target, now)
 
     def _repeat_reports(self, now: float) -> None:
         """Repeat the oldest reports. An instance that then stays silent is pinged."""
         if now < self._repeat_due_at:
             return
-        due = [target for target, last in self._requests.items() if now >= last.sent_at + WAITING_REPEAT_SECONDS]
-        for target in sorted(due, key=lambda each: self._requests[each].sent_at)[:MAX_REPEATED_REPORTS]:
+        due = [target for target, last in self._last_reports.items() if now >= last.sent_at + WAITING_REPEAT_SECONDS]
+        for target in sorted(due, key=lambda each: self._last_reports[each].sent_at)[:MAX_REPEATED_REPORTS]:
             self._repeat_due_at = now + WAITING_REPEAT_SECONDS
-            self._send_waiting(target, now)
+            self._send_report(target, now)
             target.on_sent(now)
 
-    def _send_waiting(self, target: Target, now: float, *, ends_offer: bool = False) -> None:
+    def _send_report(self, target: Target, now: float, *, ends_offer: bool = False) -> None:
         lines = [line for line in self.lines.values() if target in line.targets and line.wants_room(now)]
         priority = max([line.get_priority(now) for line in lines], default=frames.SPARE_PRIORITY)
         target.has_overflow = bool(lines)
         if lines:
-            self._requests[target] = _RoomRequest(priority, self._sender.broker.reply_to, now)
+            self._last_reports[target] = _OverflowReport(priority, self._sender.broker.reply_to, now)
         else:
-            self._requests.pop(target, None)
+            self._last_reports.pop(target, None)
         if self._inbox.can_send_frames:
             count = sum([len(line.calls) for line in lines])
             self._inbox.send_frame(target, frames.Waiting(count=count, priority=priority, ends_offer=ends_offer))
@@ -337,7 +337,7 @@ class Backlog:
         count -= self._send_directly(direct_lines, target, count, is_spare=room.is_spare)
         if room.is_spare:
             self._invite_late_calls(late_lines, count, now)
-        self._send_waiting(target, now, ends_offer=True)
+        self._send_report(target, now, ends_offer=True)
 
     def _send_directly(self, lines: list[WaitingLine], target: Target, max_count: int, *, is_spare: bool) -> int:
         """Send calls by priority and age, and return their number. A queued call is not overtaken, but sent too."""

@@ -24,7 +24,7 @@ BREAKER_FAILURE_THRESHOLD = 10
 """The number of consecutive failures that opens the circuit."""
 INITIAL_OPEN_SECONDS = 1.0
 MAX_OPEN_SECONDS = 30.0
-MAX_SPARED_OPEN_SECONDS = 4.0
+MAX_OPEN_SECONDS_WITHOUT_TRIAL = 4.0
 MIN_RECOVERY_SECONDS = 5.0
 """How long an attempt must have run without failing, at least, to show a recovery before it ends."""
 FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
@@ -113,7 +113,7 @@ class CircuitBreaker:
         if self.state is CircuitState.CLOSED:
             self._unmark_failing()
 
-    def try_spare(self, message: Message) -> bool:
+    def try_leave_to_healthy_peer(self, message: Message) -> bool:
         """Return whether to leave this message to a healthy peer, instead of making it a trial.
 
         A half-open circuit stays so if the message can make way for another trial. Otherwise the circuit opens.
@@ -127,7 +127,7 @@ class CircuitBreaker:
         can_make_way = self.state is CircuitState.HALF_OPEN and not message.source.ordered
         if self.state is not CircuitState.OPEN and not can_make_way:
             # No trial has failed, and the app may have recovered, so the next one should follow soon.
-            self._open(min(self._open_seconds, MAX_SPARED_OPEN_SECONDS))
+            self._open(min(self._open_seconds, MAX_OPEN_SECONDS_WITHOUT_TRIAL))
         self._mark_failing()
         return True
 

@@ -67,12 +67,16 @@ class CallMemory:
         """Like `try_reserve`, for a queued call. The broker would redeliver it at once, so a refusal sets `is_full`."""
         if self.try_reserve(delivery):
             return True
+        self.pause_for(delivery)
+        return False
+
+    def pause_for(self, delivery: Delivery) -> None:
+        """Set `is_full` until a delivery of this size fits."""
         if not self.is_full:
             self.is_full = True
             resume_soon = partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
             self.share.call_when_available(BODY_COPIES_IN_MEMORY * len(delivery.body), resume_soon)
             self._on_change()
-        return False
 
     def reserve_response(self, delivery: Delivery, response: HttpResponse) -> None:
         """Reserve memory for the app's response, for as long as the delivery is referenced."""
@@ -133,17 +137,17 @@ class IntakeMemory:
             delivery.attachment = MemoryReservation(self.share, reserved_bytes)
         return True
 
-    def try_reserve_share(self, delivery: Delivery, queue: str) -> bool:
+    def try_reserve_for_queue(self, delivery: Delivery, queue: str) -> bool:
         """Like `try_reserve`, but within one queue's fair share of the budget. A refusal stops no other queue."""
         self._message_count += 1  # `reserve_response` adds its response to the mean size
         if len(delivery.body) < SMALL_BODY_BYTES:
             return True
-        if not self.has_share_for(len(delivery.body), queue):
+        if not self.has_queue_capacity(len(delivery.body), queue):
             return False
         delivery.attachment = MemoryReservation(self.share, BODY_COPIES_IN_MEMORY * len(delivery.body), queue)
         return True
 
-    def has_share_for(self, body_bytes: int, queue: str = "") -> bool:
+    def has_queue_capacity(self, body_bytes: int, queue: str = "") -> bool:
         """Return whether a body fits into the share of `queue`, by default of a queue that holds nothing yet."""
         bytes_by_queue = self.share.bytes_by_client
         if queue not in bytes_by_queue and sum(bytes_by_queue.values()) < HEADROOM * self.max_bytes:

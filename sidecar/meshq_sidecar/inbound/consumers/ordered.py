@@ -102,8 +102,8 @@ class OrderedConsumer(QueueConsumer):
     # --- running ------------------------------------------------------------------------------------------------------
 
     def _accept(self, message: Message) -> None:
-        if self._state is _State.HANDING_OVER:  # it stays: with the subscription, it would come right back
-            return
+        if self._state is _State.HANDING_OVER:
+            return  # held without a task: if it were requeued now, the broker would redeliver it to this consumer
         self._start_in_order(message)
         self._rebalance()
 
@@ -193,7 +193,7 @@ class OrderedConsumer(QueueConsumer):
     def _try_reserve_memory(self, delivery: Delivery) -> bool:
         if not self.source.has_fixed_prefetch:
             return super()._try_reserve_memory(delivery)
-        if self._memory.try_reserve_share(delivery, self.source.queue):
+        if self._memory.try_reserve_for_queue(delivery, self.source.queue):
             return True
         # The earlier messages still run. Once they are settled, the broker requeues this one and all later ones.
         self._unsubscribe()
@@ -214,6 +214,6 @@ class OrderedConsumer(QueueConsumer):
         )
         while self._state is _State.REFETCHING:
             await asyncio.sleep(REFETCH_INTERVAL_SECONDS)
-            if self._state is _State.REFETCHING and self._memory.has_share_for(body_bytes):
+            if self._state is _State.REFETCHING and self._memory.has_queue_capacity(body_bytes):
                 self._state = _State.RELEASED
                 self.reconcile()

@@ -83,7 +83,7 @@ class SharedConsumer(QueueConsumer):
                 self._fetch_past_stalled_messages()
 
     def _fetch_past_stalled_messages(self) -> None:
-        """Renew a used-up prefetch, whose messages wait for something other than a slot, such as their running copy."""
+        """Resubscribe for more messages if the prefetched ones are blocked, for example by a running duplicate."""
         fetched_count = sum(message.received_at >= self._subscribed_at for message, _ in self._held.values())
         if fetched_count >= self._subscribed_limit and len(self._held) < MAX_PREFETCH:
             self._unsubscribe()
