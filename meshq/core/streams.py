@@ -81,6 +81,7 @@ class BodyStream:
     """
 
     __slots__ = (
+        "__weakref__",
         "_chunks",
         "_done_callbacks",
         "_first_chunk_offset",

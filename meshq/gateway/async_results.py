@@ -226,7 +226,7 @@ class AsyncResults:
         path: bytes,
         forwarding: ForwardingInfo,
         is_rule_on_host: Callable[[CompiledRule], bool],
-        authorize: Callable[[AccessGuard], Awaitable[Approval | HttpResponse | None]],
+        authorize: Callable[[AccessGuard], Awaitable[Approval | HttpResponse]],
         reserve: Callable[[], AbstractContextManager[object]],
     ) -> None:
         """Respond to a request for a status URL.
@@ -237,7 +237,7 @@ class AsyncResults:
             path: The normalised request path, which starts with `config.status_path`.
             forwarding: The client's address, and its headers with the forwarding headers set.
             is_rule_on_host: Returns whether a rule is attached to the request's port and host.
-            authorize: Queries a guard's authorization server about this request. It returns None if the client disconnects.
+            authorize: Queries a guard's authorization server about this request.
             reserve: Returns the request's capacity reservation, which is kept until the response is sent. It raises
                 ProblemError at a limit.
         """
@@ -260,7 +260,7 @@ class AsyncResults:
             respond(error.problem.as_response())
             return
 
-        async def check_access() -> Headers | HttpResponse | None:
+        async def check_access() -> Headers | HttpResponse:
             """Return the authorization server's cookies if the client owns the job, or else a rejection."""
             key = await self._verify_request(request, token_text, signature)
             if isinstance(key, HttpResponse):
@@ -274,7 +274,7 @@ class AsyncResults:
                     return guard
                 if guard.authorizer is not None:
                     decision = await authorize(guard)
-                    if not isinstance(decision, Approval):
+                    if isinstance(decision, HttpResponse):
                         return decision
                     approval = decision
             external_hash = _hash_identity(key, get_external_identity(forwarding.headers, approval))
@@ -282,12 +282,12 @@ class AsyncResults:
                 return not_found_response(UNKNOWN_REQUEST_MESSAGE)
             return [] if approval is None else approval.cookies
 
-        exchange.on_disconnect(noop)  # a cancellation could drop a result whose stream is already open
         with reservation:
             cookies_or_rejection = await check_access()
             if isinstance(cookies_or_rejection, HttpResponse):
                 respond(cookies_or_rejection)
-            elif cookies_or_rejection is not None:
+            else:
+                exchange.on_disconnect(noop)  # a cancellation could drop a result whose stream is already open
                 response = await self._build_result(request, token.message_id, path.decode("latin-1"), address_id)
                 respond(response, cookies=cookies_or_rejection)
                 if response.stream is not None:

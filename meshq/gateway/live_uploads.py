@@ -5,7 +5,8 @@ for as long as its client likes. Beyond the limit, the gateway buffers such bodi
 """
 
 from collections.abc import Collection
-from weakref import WeakValueDictionary
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from meshq.core.registry.instances import LIVE_STATES
 from meshq.core.streams import BodyStream
@@ -15,6 +16,11 @@ from meshq.messaging.sender import Sender
 DEFAULT_MAX_LIVE_UPLOADS = 8
 
 
+class _Upload(NamedTuple):
+    services: Collection[str]
+    client_id: str
+
+
 class LiveUploads:
     """Counts the live uploads per service and client."""
 
@@ -22,25 +28,21 @@ class LiveUploads:
         self.configured_limit: int | None = None
         """The configured `limits.liveUploads`. If None, the limit follows from each service's concurrency."""
         self._sender = sender
-        self._slots_by_service = WeakValueDictionary[str, Slots]()
-        """A service's entry disappears when no upload refers to it."""
+        self._uploads = WeakKeyDictionary[BodyStream, _Upload]()
+        """The admitted uploads. One that is rejected later gets no outcome, so only `is_closed` shows its end."""
 
     def admit(self, upload: BodyStream, services: Collection[str], client_id: str) -> bool:
-        """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
-        pools = [self._slots_by_service.setdefault(service, Slots(limit=0)) for service in services]
-        for service, slots in zip(services, pools, strict=True):
-            slots.limit = self._get_limit(service)
+        """Count `upload` against each of `services` for as long as it arrives. Return False if one has no free slot."""
+        live_uploads = [each for stream, each in self._uploads.items() if not stream.is_closed]
+        for service in services:
+            slots = Slots(self._get_limit(service))
+            for each in live_uploads:
+                if service in each.services:
+                    slots.take(each.client_id)
             if slots.limit == 0 or not slots.has_free_slot(client_id):
                 self._sender.metrics.count("live_upload_buffered")
                 return False
-
-        def release(_: BodyStream) -> None:
-            for slots in pools:
-                slots.release(client_id)
-
-        for slots in pools:
-            slots.take(client_id)
-        upload.add_done_callback(release)
+        self._uploads[upload] = _Upload(services, client_id)
         return True
 
     def _get_limit(self, service: str) -> int:

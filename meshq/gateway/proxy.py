@@ -372,33 +372,34 @@ class GatewayProxy:
         self._count_rejection(str(response.status))
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
 
-    def _call(
-        self, exchange: HttpExchange, destination: Address | ServicePort, call: Call
-    ) -> Awaitable[HttpResponse | None]:
-        """Send a call for a client. The result is None if the client disconnects first, which cancels the call."""
-        response: asyncio.Future[HttpResponse | None] = asyncio.get_running_loop().create_future()
+    def _call(self, exchange: HttpExchange, destination: Address | ServicePort, call: Call) -> Awaitable[HttpResponse]:
+        """Send a call for a client. If the client disconnects, both the call and the current task are cancelled."""
+        response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
         cancel_call = self._backend_client.call(destination, call, partial(resolve_future, response))
+        task = asyncio.current_task()
+        assert task is not None
 
-        # Cancelling the task instead could drop a response that has just arrived, and leave its stream open.
         def on_disconnect() -> None:
             if not response.done():
-                response.set_result(None)
                 cancel_call()
+            elif not response.cancelled() and (stream := response.result().stream) is not None:
+                stream.cancel()  # the response has just arrived, and the task will not get it
+            task.cancel()
 
         exchange.on_disconnect(on_disconnect)
         return response
 
     async def _authorize_status_request(
         self, exchange: HttpExchange, forwarding: ForwardingInfo, guard: AccessGuard
-    ) -> Approval | HttpResponse | None:
+    ) -> Approval | HttpResponse:
         assert guard.authorizer is not None
         forwarding = forwarding._replace(headers=guard.set_identity_headers(forwarding.headers))
         return await self._authorize(exchange, forwarding, guard.authorizer)
 
     async def _authorize(
         self, exchange: HttpExchange, forwarding: ForwardingInfo, authorizer: ExternalAuthorizer
-    ) -> Approval | HttpResponse | None:
-        """Query the authorization server. Return its approval, a rejection, or None if the client has disconnected."""
+    ) -> Approval | HttpResponse:
+        """Query the authorization server. Return its approval or a rejection."""
         request = exchange.request
         destination = self._backend_client.resolve(authorizer.backend)
         # The server might check one of two credentials, and the app read the other.
@@ -409,8 +410,7 @@ class GatewayProxy:
         call = authorizer.build_call(
             request.method, to_origin_form(request.target), forwarding.headers, forwarding.proto
         )
-        response = await self._call(exchange, destination, call)
-        return None if response is None else authorizer.decide(response, forwarding.headers)
+        return authorizer.decide(await self._call(exchange, destination, call), forwarding.headers)
 
     async def _authorize_and_forward(
         self,
@@ -423,7 +423,6 @@ class GatewayProxy:
             decision = await self._authorize(routed.exchange, forwarding, authorizer)
         if isinstance(decision, HttpResponse):
             self._reject(routed.exchange, routed.rule, decision)
-        if not isinstance(decision, Approval):
             return None
         try:
             return self._forward(routed, reservations, split_headers(decision.request_headers), decision)
@@ -572,7 +571,7 @@ class _PendingRequest:
     rule: CompiledRule
     backend: Backend
     reservation: _RequestReservation
-    response: Awaitable[HttpResponse | None]
+    response: Awaitable[HttpResponse]
     principal: Principal
     """The principal that may fetch the result of a `mode: async` request."""
     request_headers: Headers
@@ -583,10 +582,7 @@ class _PendingRequest:
 
     async def respond(self) -> None:
         """Send the response once it arrives, and return when its stream, if any, has ended."""
-        response = await self.response
-        if response is None:
-            return
-        response = self._filter_response(response)
+        response = self._filter_response(await self.response)
         self.exchange.respond(response)
         if response.stream is not None:
             self.reservation.release_request_memory()

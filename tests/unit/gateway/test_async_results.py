@@ -85,7 +85,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
         url.encode(),
         ForwardingInfo([], "", b"http"),
         lambda _: True,
-        lambda _: asyncio.sleep(0),
+        lambda _: asyncio.sleep(0, HttpResponse(403, [])),
         nullcontext,
     )
     response = await exchange.wait_for_response()
