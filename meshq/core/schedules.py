@@ -57,8 +57,10 @@ def check_stored_schedules(schedules: Sequence[Schedule]) -> None:
     """Check the limits again, because a shared Redis login can write any policy. Raise ValueError if one is exceeded."""
     check_total_size(schedules)
     for schedule in schedules:
-        encode_body(json.loads(schedule.body or b"null"))
-        encode_labels(split_labels(schedule.labels))
+        body = encode_body(json.loads(schedule.body or b"null"))
+        labels = encode_labels(split_labels(schedule.labels))
+        if (body, labels) != (schedule.body, schedule.labels):
+            raise ValueError("a schedule's body or labels are not in their normalised form")
 
 
 def check_total_size(schedules: Sequence[Schedule]) -> Sequence[Schedule]:

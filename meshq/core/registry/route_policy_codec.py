@@ -60,7 +60,7 @@ def _decode_field(name: str, stored_value: Any) -> Any:
         if name != "split":
             raise
         # Without a subset's unreadable `when`, the weights still protect the canary.
-        without_conditions = [subset[: Subset._fields.index("when")] for subset in stored_value]
+        without_conditions = [list(subset)[: Subset._fields.index("when")] for subset in stored_value]
         value = msgspec.convert(without_conditions, _FIELD_TYPES[name])
     if value is None or not _is_consistent(name, value):
         raise ValueError(f"unexpected value {stored_value!r:.80} in the stored route policy")

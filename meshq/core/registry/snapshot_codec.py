@@ -1,6 +1,6 @@
 r"""The encoding of a registry snapshot, for a sidecar's cache file and for the replies to route lookups.
 
-    meshq-snapshot 2\n   the format version; other versions are rejected
+    meshq-snapshot 3\n   the format version; other versions are rejected
     32 bytes             SHA-256 of the rest
     MessagePack          a `_StoredSnapshot`
 
@@ -24,7 +24,7 @@ from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 MAX_SNAPSHOT_BYTES = 48 * 2**20
 """Maximum size of an encoded snapshot, which is enough for about 100,000 instances."""
-_MAGIC = b"meshq-snapshot 2\n"
+_MAGIC = b"meshq-snapshot 3\n"
 _DIGEST_BYTES = 32
 
 

@@ -326,6 +326,8 @@ def test_scaling_settings_from_cli_options_accept_numbers_as_strings() -> None:
         {"scale": {"default": {"wait": 0}}},
         {"split": [[[1, 0, 0, ["\n"], ""], [], 1], [None, [], 1]]},
         {"schedules": [["daily", "@daily", "UTC", "/", "ew==", ""]]},  # the body is `{`
+        {"schedules": [["daily", "@daily", "UTC", "/", "MSAg", ""]]},  # `1` with padding, which no size limit counts
+        {"split": [{"weight": 1}, {"weight": 1}]},
     ],
 )
 def test_policy_decoder_skips_corrupt_keys_and_keeps_valid_ones(corrupt: dict[str, Any]) -> None:
