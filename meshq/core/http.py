@@ -127,6 +127,9 @@ class BaseHttpExchange(Generic[ConnectionT]):
         if self._connection is not None:
             self._disconnect_callback = callback
 
+    def disable_keep_alive(self) -> None:
+        """Do nothing. Only HTTP/1 overrides this."""
+
     def notify_disconnect(self) -> None:
         """Run the disconnect callback, propagating its exceptions. Called when the client can no longer be reached."""
         callback = self._disconnect_callback

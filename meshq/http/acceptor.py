@@ -9,6 +9,7 @@ for as long as its client stays silent. This module limits them: at the limit, a
 
 import asyncio
 import logging
+import re
 import select
 import socket
 import ssl
@@ -28,8 +29,11 @@ MAX_SETUPS_PER_ITERATION = 32
 """How many new connections a listener sets up in one event-loop iteration, so that established ones are served too."""
 ABANDONED_AFTER_SECONDS = 0.5
 """After this wait for its setup, a connection's FIN counts as a disconnect. Ruling out a half-close costs too much."""
+MAX_ITERATION_SECONDS = 0.03
+"""A process whose event-loop iterations take longer is *behind*. A call takes several iterations."""
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
+_REQUEST_LINE_START = re.compile(rb"[A-Z]{3,7} (?:[/*]|http://)")
 
 ProtocolFactory = Callable[[str | None], asyncio.BaseProtocol]
 """Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
@@ -46,21 +50,28 @@ class PlainListener:
     If connections arrive faster than they can be set up, the newest go first. In order of arrival, every client would
     time out and reconnect, and that alone can use all of the CPU. A client that gets a response keeps its connection.
 
+    Under overload, the listener applies backpressure: while the process is behind, it sets up only one connection per
+    iteration. Setting one up just to reject its request would cost almost as much as a call. An overload begins when a
+    waiting client gives up or the process sheds load, and ends when no connection is waiting.
+
     Args:
         protocol_factory: Creates the protocol for each connection.
         max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
-        is_http: Whether a waiting connection that its client has closed can be dropped unread. A client of another
-            protocol may expect no response.
+        is_shedding: Returns whether this listener's requests are being rejected for lack of CPU.
     """
 
     def __init__(
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], max_waiting: int, *, is_http: bool = True
+        self,
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
+        max_waiting: int,
+        is_shedding: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._is_http = is_http
+        self._is_shedding = is_shedding
         self._protocol_factory = protocol_factory
         self._max_waiting = max_waiting
         self._waiting: dict[int, _WaitingConnection] = {}
         """By file descriptor, oldest first."""
+        self._is_overloaded = False
         self._disconnect_poller = select.poll()
         self._loop = asyncio.get_running_loop()
         self._server: asyncio.Server | None = None
@@ -83,20 +94,29 @@ class PlainListener:
                     self._waiting[client_socket.fileno()] = _WaitingConnection(client_socket, self._loop.time())
                     self._disconnect_poller.register(client_socket, getattr(select, "POLLRDHUP", 0))
         if self._waiting and not is_setup_scheduled:
-            self._set_up_newest()
+            self._is_overloaded = False
+            self._set_up_newest(scheduled_at=self._loop.time())
         return self._protocol_factory()
 
-    def _set_up_newest(self) -> None:
-        for descriptor, _ in self._disconnect_poller.poll(0):
-            waited_seconds = self._loop.time() - self._waiting[descriptor].accepted_at
-            if self._is_http and waited_seconds >= ABANDONED_AFTER_SECONDS:
-                self._take(descriptor).close()
-        for descriptor in list(self._waiting)[-MAX_SETUPS_PER_ITERATION:]:
+    def _set_up_newest(self, scheduled_at: float) -> None:
+        now = self._loop.time()
+        self._drop_abandoned(now)
+        self._is_overloaded |= self._is_shedding()
+        is_behind = now - scheduled_at > MAX_ITERATION_SECONDS
+        count = 1 if self._is_overloaded and is_behind else MAX_SETUPS_PER_ITERATION
+        for descriptor in list(self._waiting)[-count:]:
             task = self._loop.create_task(self._connect(self._take(descriptor)))
             self._connecting_tasks.add(task)
             task.add_done_callback(self._connecting_tasks.discard)
         if self._waiting:
-            self._loop.call_soon(self._set_up_newest)
+            self._loop.call_soon(self._set_up_newest, now)
+
+    def _drop_abandoned(self, now: float) -> None:
+        for descriptor, _ in self._disconnect_poller.poll(0):
+            client_socket, accepted_at = self._waiting[descriptor]
+            if now - accepted_at >= ABANDONED_AFTER_SECONDS and not _has_other_protocol(client_socket):
+                self._is_overloaded = True
+                self._take(descriptor).close()
 
     def _take(self, descriptor: int) -> socket.socket:
         self._disconnect_poller.unregister(descriptor)
@@ -121,6 +141,15 @@ class PlainListener:
         self.stop()
         while self._connecting_tasks:
             await asyncio.wait(self._connecting_tasks)
+
+
+def _has_other_protocol(client_socket: socket.socket) -> bool:
+    """Return whether a client has sent anything but HTTP. It may then expect no response, and must still be read."""
+    try:
+        start = client_socket.recv(16, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return False
+    return bool(start) and not _REQUEST_LINE_START.match(start)
 
 
 class PendingHandshakes:

@@ -152,6 +152,9 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
     def has_safe_method(self) -> bool:
         return self.request.method.decode() in SAFE_METHODS
 
+    def disable_keep_alive(self) -> None:
+        self.keep_alive = False
+
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
         if connection is not None:

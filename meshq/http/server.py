@@ -88,6 +88,7 @@ class Server:
         self.allows_keep_alive = True
         self._listeners: list[PlainListener | Acceptor] = []
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
+        self._max_waiting_connections = self._max_connections // 4
         self._own_connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         """This server's own connections, as an ordered set. It checks their timeouts and closes them at shutdown."""
         tracker = tracker or ConnectionTracker()
@@ -155,18 +156,21 @@ class Server:
             )
             self._listeners.append(acceptor)
             return acceptor.port
-        return await self._listen_plain(host, port, partial(protocol_factory, None), is_http=True)
+        listener = PlainListener(partial(protocol_factory, None), self._max_waiting_connections)
+        return await self._listen_plain(host, port, listener)
 
-    async def _listen_plain(
-        self, host: str, port: int, protocol_factory: Callable[[], asyncio.BaseProtocol], *, is_http: bool
-    ) -> int:
-        listener = PlainListener(protocol_factory, max_waiting=self._max_connections // 4, is_http=is_http)
+    async def _listen_plain(self, host: str, port: int, listener: PlainListener) -> int:
         bound_port = await listener.open(host, port)
         self._listeners.append(listener)
         return bound_port
 
-    async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
-        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it."""
+    async def listen_with_pipes(
+        self, host: str, port: int, on_open: Callable[[Pipe], None], is_shedding: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it.
+
+        `is_shedding` is as for `PlainListener`.
+        """
 
         def accept(pipe: Pipe) -> None:
             pipe.on_close(self.on_connection_lost)
@@ -174,7 +178,8 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        await self._listen_plain(host, port, partial(Pipe, accept), is_http=False)
+        listener = PlainListener(partial(Pipe, accept), self._max_waiting_connections, is_shedding)
+        await self._listen_plain(host, port, listener)
 
     def adopt(self, pipe: Pipe, context: ClientContext) -> None:
         """Serve HTTP on a connection whose unread bytes start with a request."""

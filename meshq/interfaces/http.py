@@ -23,6 +23,9 @@ class HttpExchange(Protocol):
     def on_disconnect(self, callback: Callable[[], object]) -> None:
         """Set the callback for a client that disconnects before the response. It replaces any earlier one."""
 
+    def disable_keep_alive(self) -> None:
+        """Close an HTTP/1 connection after the response. This has no effect on a multiplexed connection."""
+
     def release_request(self) -> None:
         """Discard everything in `request` except the method, to save memory.
 

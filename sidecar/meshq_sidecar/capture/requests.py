@@ -163,6 +163,8 @@ class CapturedRequests:
         endpoint = upstream.endpoint
         # Passing through would not help, because it needs this sidecar's CPU too.
         if not self._sender.load_shedder.admit():
+            # Even the rejections can take all of the CPU. On a new connection, the next request waits unread instead.
+            exchange.disable_keep_alive()
             exchange.respond(self._caller.shed(Address(self.get_destination(endpoint).port.service), "capture"))
             return
         started_at = self._clock.monotonic()

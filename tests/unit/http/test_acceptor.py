@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
@@ -52,31 +53,70 @@ INVALID_HEADERS = [
 ]
 
 
-async def test_backlog_is_drained_newest_first_without_its_abandoned_connections(
+class Recorder(asyncio.Protocol):
+    """Reports the address of its client, and disconnects it."""
+
+    def __init__(self, on_connection: Callable[[tuple[str, int]], None]) -> None:
+        self._on_connection = on_connection
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._on_connection(transport.get_extra_info("peername"))
+        transport.close()
+
+
+def require_uvloop() -> None:
+    if isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
+        pytest.skip("asyncio's own server drains the backlog")
+
+
+async def test_backlog_is_drained_newest_first_without_its_abandoned_http_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    require_uvloop()
     monkeypatch.setattr(acceptor, "MAX_SETUPS_PER_ITERATION", 1)
     monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
     peers = asyncio.Queue[tuple[str, int]]()
-
-    class Recorder(asyncio.Protocol):
-        def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            peers.put_nowait(transport.get_extra_info("peername"))
-            transport.close()
-
-    if isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
-        pytest.skip("asyncio's own server drains the backlog")
-    listener = PlainListener(Recorder, max_waiting=10)
+    listener = PlainListener(lambda: Recorder(peers.put_nowait), max_waiting=10)
     port = await listener.open(LOOPBACK, 0)
     with ExitStack() as stack:
-        first, old, abandoned, new = [stack.enter_context(socket.create_connection((LOOPBACK, port))) for _ in range(4)]
+        first, old, abandoned, one_way = [
+            stack.enter_context(socket.create_connection((LOOPBACK, port))) for _ in range(4)
+        ]
+        abandoned.sendall(GET)
         abandoned.close()
+        one_way.sendall(b"<14>a log line, which needs no response\n")
+        one_way.shutdown(socket.SHUT_WR)
 
         served = [await with_timeout(peers.get()) for _ in range(3)]
         await listener.close()
 
-        assert served == [client.getsockname() for client in (first, new, old)]
+        assert served == [client.getsockname() for client in (first, one_way, old)]
         assert peers.empty()
+
+
+@pytest.mark.parametrize(("cause", "expected_batch_size"), [("", 10), ("shedding", 1), ("abandonment", 1)])
+async def test_process_that_is_behind_sets_up_connections_one_at_a_time_only_under_overload(
+    monkeypatch: pytest.MonkeyPatch, cause: str, expected_batch_size: int
+) -> None:
+    require_uvloop()
+    monkeypatch.setattr(acceptor, "MAX_ITERATION_SECONDS", -1)
+    monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
+    served: list[tuple[str, int]] = []
+    listener = PlainListener(lambda: Recorder(served.append), max_waiting=20, is_shedding=lambda: cause == "shedding")
+    port = await listener.open(LOOPBACK, 0)
+    with ExitStack() as stack:
+        for _ in range(11):  # the event loop itself sets up the first
+            stack.enter_context(socket.create_connection((LOOPBACK, port)))
+        if cause == "abandonment":
+            socket.create_connection((LOOPBACK, port)).close()
+
+        batch_sizes = []
+        while (count_before := len(served)) < 11:
+            await asyncio.sleep(0)
+            batch_sizes.append(len(served) - count_before)
+        await listener.close()
+
+    assert max(batch_sizes) in (expected_batch_size, expected_batch_size + 1)
 
 
 async def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded() -> None:

@@ -172,10 +172,13 @@ async def test_sidecar_sheds_calls_and_reports_them_but_serves_its_api(
     shop, orders = await start_shop(harness, monkeypatch)
     monkeypatch.setattr(LoadShedder, "admit", lambda *_: False)
 
-    for response in (await shop.call(), await shop.web.call("orders")):
-        assert (response.status, response.error, response.headers["Retry-After"]) == (429, "overloaded", "1")
-        assert response.headers.get("Connection") != "close"
+    captured = await shop.call()
+    explicit = await shop.web.call("orders")
 
+    for response in (captured, explicit):
+        assert (response.status, response.error, response.headers["Retry-After"]) == (429, "overloaded", "1")
+    assert captured.headers["Connection"] == "close"
+    assert explicit.headers.get("Connection") != "close"
     assert not orders.app.requests
     assert await shop.web.is_ready()
     assert (await shop.web.request("GET /v1/self")).status == 200
