@@ -193,16 +193,16 @@ migration: $(test-packages) need-servers $(addprefix build/migration/,celery nod
 	@$(alone) $(bin)/python -m tests.migration $(ARGS)
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
-bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
-bench.overload := build/bench/.installed need-servers need-nginx
-bench.streams := build/bench/.installed need-servers
+bench.messaging := build/bench/.installed build/moleculer/node_modules build/peers need-bench-servers need-nginx
+bench.overload := build/bench/.installed need-bench-servers need-nginx
+bench.streams := build/bench/.installed need-bench-servers
 bench.batching := $(test-packages) .venv/search
 bench.scaling := $(all-packages)
-$(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-servers))
+$(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-bench-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
-	@$(call check-suite,$(bench-suites)) $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
+	@$(call check-suite,$(bench-suites)) $(servers-path) $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
 		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(ARGS)
 
 ##@ Generate and release
@@ -243,7 +243,7 @@ lock: .venv/.locked  ## Update the dependency lock files
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group llm -o tests/support/llm.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
-	@$(compile) --upgrade --group job-peers -o benchmarks/job-peers.lock
+	@$(compile) --upgrade --group peers -o benchmarks/peers.lock
 	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 

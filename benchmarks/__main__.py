@@ -1,7 +1,7 @@
-"""`make bench`: compare meshq, with default settings, with plain pika, nginx, Moleculer, Celery and Dramatiq in one run.
+"""`make bench`: compare meshq, with default settings, with plain pika, Envoy, nginx, Moleculer, Celery and Dramatiq in one run.
 
-The benchmark starts its own three-node RabbitMQ cluster and Redis server, prints tables, and writes every sample to
-benchmarks/results/. docs/reference/benchmarks.md describes the workloads and the method.
+In a network namespace, the benchmark starts its own three-node RabbitMQ cluster and Redis server. It prints tables, and
+writes every sample to benchmarks/results/. docs/reference/benchmarks.md describes the workloads and the method.
 """
 
 import argparse
@@ -15,7 +15,7 @@ from dataclasses import asdict
 from pathlib import Path
 from statistics import median
 
-from benchmarks import calls, durable, page, report
+from benchmarks import calls, durable, network, page, report
 from benchmarks.measure import Host
 from benchmarks.rounds import Workload, run_rounds, select_cases, start_environment
 
@@ -30,6 +30,7 @@ IDLE = "idle"
 
 def main() -> None:
     arguments, workloads = _parse_arguments()
+    network.enter_network_namespace()
     # Exit normally, to stop child processes and remove temporary directories.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)

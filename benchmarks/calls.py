@@ -4,6 +4,7 @@ All sidecars belong to one mesh and run for the whole benchmark, so the rounds m
 function is cached: the cases that need the same process share it.
 """
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -11,11 +12,15 @@ from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+from urllib.request import urlopen
 
-from benchmarks import baseline, mesh
+from benchmarks import baseline, mesh, network, tokens
+from benchmarks.envoy import Envoy, Role, running_envoy
 from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
 from benchmarks.mesh import SidecarProcess
 from benchmarks.rounds import (
+    CAPTURED,
+    ENVOY,
     MESH,
     MOLECULER,
     NGINX,
@@ -29,8 +34,9 @@ from benchmarks.rounds import (
     Workload,
 )
 from benchmarks.vhosts import new_vhost, wait_for_replicas
-from meshq.core.names import topic_name
+from meshq.core.names import qualify, topic_name
 from meshq.core.protocol.topology import call_queue
+from meshq.core.registry.capture import ServicePort
 from tests.support import ROOT
 from tests.support.servers.nginx import Nginx, running_nginx
 from tests.support.servers.processes import LOOPBACK, free_port, is_listening
@@ -39,6 +45,7 @@ MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
 MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
 ECHO, FASTAPI, UNEQUAL, RESTART, BURST = "echo", "fastapi", "unequal", "restart", "burst"
 GRPC = "grpc"
+TOKENS = "tokens"
 ECHO_APP = ("benchmarks.echo",)
 GRPC_APP = ("tests.support.processes.grpc_app", "serve")
 MIN_PEER_SHARE = 0.9
@@ -99,12 +106,20 @@ def _measure_grpc(load: Load, port: int, service: str, pids: Mapping[str, Sequen
 
 
 def _prepare_client(
-    bench: BenchEnvironment, load: Load, ports: Sequence[int], pids: Mapping[str, Sequence[int]], service: str = ""
+    bench: BenchEnvironment,
+    load: Load,
+    ports: Sequence[int],
+    pids: Mapping[str, Sequence[int]],
+    service: str = "",
+    host: str = LOOPBACK,
 ) -> Measurement:
     """Select the client for the load's app. `service` is the name to call if the ports belong to sidecars."""
     if load.app == GRPC:
         return partial(_measure_grpc, load, ports[0], service or GRPC, pids, bench.seconds)
-    return partial(_measure_http, bench, load, ports, f"/v1/call/{service}@1/echo" if service else "/echo", pids)
+    if load.app == TOKENS:
+        return partial(run_client, python_command(tokens.__name__, "read", str(ports[0]), host), pids)
+    path = f"/v1/call/{service}@1/echo" if service else "/echo"
+    return partial(_measure_http, bench, load, ports, path, pids, f"--host={host}")
 
 
 class RestartableApp:
@@ -141,6 +156,8 @@ def _start_app(bench: BenchEnvironment, name: str) -> App:
         return _run_app(bench, ECHO_APP, *map(str, (BURST_SERVICE_SECONDS, BURST_SLOTS, BURST_MAX_REQUESTS)))
     if name == GRPC:
         return _run_app(bench, GRPC_APP)
+    if name == TOKENS:
+        return _run_app(bench, (tokens.__name__, "serve"))
     if name == RESTART:
         return App(_start_app_to_restart(bench).port, 0)
     return _run_app(bench, uvicorn if name == FASTAPI else ECHO_APP)
@@ -177,7 +194,13 @@ def _wait_for_call_queue(bench: BenchEnvironment, service: str) -> None:
 @cache
 def _start_caller(bench: BenchEnvironment, number: int, reserved_for: str) -> SidecarProcess:
     """`reserved_for` is the only service that the sidecar calls, or "" for a shared sidecar."""
-    return _add_sidecar(bench, {"MESHQ_SERVICE": mesh.CALLER})
+    return _add_caller(bench, {})
+
+
+def _add_caller(bench: BenchEnvironment, settings: Mapping[str, str]) -> SidecarProcess:
+    return _add_sidecar(
+        bench, {**bench.move_to_other_node(_create_mesh(bench)), "MESHQ_SERVICE": mesh.CALLER, **settings}
+    )
 
 
 @cache
@@ -230,6 +253,59 @@ def _measure_peer_to_peer(measure: Measurement, load: Load, callers: Sequence[Si
     return sample
 
 
+class CapturedServices:
+    """Kubernetes Services and the one sidecar that captures calls to them. A network namespace has room for only one."""
+
+    def __init__(self, bench: BenchEnvironment) -> None:
+        self._bench = bench
+        self._ports: list[ServicePort] = []
+        self.caller = _add_caller(bench, {"MESHQ_NAMESPACE": network.NAMESPACE, "MESHQ_CAPTURE": "enabled"})
+
+    def add(self, name: str, app: App) -> tuple[str, SidecarProcess]:
+        """Put a sidecar and a Service in front of an app. Return the cluster IP, once it is captured, and the sidecar."""
+        bench = self._bench
+        pod = {"MESHQ_NAMESPACE": network.NAMESPACE, "MESHQ_INSTANCE": network.POD, "MESHQ_LABELS": f"app={name}"}
+        callee = _add_sidecar(bench, mesh.app_settings(app.port, name) | pod)
+        _wait_for_call_queue(bench, qualify(name, network.NAMESPACE))
+        self._ports.append(network.build_service_port(name, app.port, number=len(self._ports)))
+        asyncio.run(
+            network.write_capture_table(bench.get_plain_redis_url(_create_mesh(bench)), mesh.CALLER, self._ports)
+        )
+        (address,) = self._ports[-1].addresses
+
+        def is_captured() -> bool:
+            with urlopen(f"http://{address}:{app.port}/", timeout=30) as response:
+                return "Meshq-Served-By" in response.headers
+
+        wait_until(is_captured, f"a captured call to {name}")
+        return address, callee
+
+
+_create_captured_services = cache(CapturedServices)
+
+
+@cache
+def _start_captured_callee(bench: BenchEnvironment, name: str) -> tuple[str, SidecarProcess]:
+    return _create_captured_services(bench).add(name, _start_app(bench, name))
+
+
+def _prepare_captured(load: Load, bench: BenchEnvironment) -> Measurement:
+    app = _start_app(bench, load.app)
+    address, callee = _start_captured_callee(bench, load.app)
+    caller = _create_captured_services(bench).caller
+    pids = {"sidecars": [caller.pid, callee.pid], "apps": [app.pid]}
+    measure = _prepare_client(bench, load, [app.port], pids, host=address)
+
+    def measure_without_passthrough() -> Sample:
+        count_before = caller.read_metric("meshq_passthrough_total")
+        sample = measure()
+        if caller.read_metric("meshq_passthrough_total") > count_before:
+            raise RuntimeError(f"calls to {load.app} have passed through instead of using the mesh")
+        return sample
+
+    return measure_without_passthrough
+
+
 @cache
 def _start_sdk_callee(bench: BenchEnvironment) -> tuple[SidecarProcess, int]:
     """Return the sidecar and the PID of its SDK app."""
@@ -254,7 +330,19 @@ def _prepare_sdk(load: Load, bench: BenchEnvironment) -> Measurement:
 def _start_gateway(bench: BenchEnvironment) -> App:
     port, file = free_port(), Path(bench.stack.enter_context(TemporaryDirectory())) / "gateway.yaml"
     file.write_text(f"listeners: [{{port: {port}, http2: true}}]\nroutes: [{{rules: [{{backendRefs: [{ECHO}@1]}}]}}]\n")
-    return App(port, _add_sidecar(bench, {}, "meshq", "gateway", "--config", str(file), "--listen", LOOPBACK).pid)
+    return App(
+        port,
+        _add_sidecar(
+            bench,
+            bench.move_to_other_node(_create_mesh(bench)),
+            "meshq",
+            "gateway",
+            "--config",
+            str(file),
+            "--listen",
+            LOOPBACK,
+        ).pid,
+    )
 
 
 def _prepare_gateway(options: Sequence[str], load: Load, bench: BenchEnvironment) -> Measurement:
@@ -280,7 +368,7 @@ def _prepare_tracing(percent: int, load: Load, bench: BenchEnvironment) -> Measu
         "no_proxy": LOOPBACK,
     }
     callee = _add_sidecar(bench, tracing | mesh.app_settings(app.port, service))
-    caller = _add_sidecar(bench, tracing | {"MESHQ_SERVICE": mesh.CALLER})
+    caller = _add_caller(bench, tracing)
     _wait_for_call_queue(bench, service)
     pids = {"sidecars": [caller.pid, callee.pid], "apps": [app.pid]}
     expect_spans = cache(partial(expect_line, collector, "measuring"))
@@ -340,9 +428,22 @@ def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
     return _prepare_client(bench, load, [caller.port for caller in callers], pids)
 
 
-def _prepare_least_conn(load: Load, bench: BenchEnvironment) -> Measurement:
+@cache
+def _start_envoy(bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int, role: Role) -> Envoy:
+    return bench.stack.enter_context(running_envoy(upstream_ports, bench.certificates, role))
+
+
+def _prepare_envoy(load: Load, bench: BenchEnvironment) -> Measurement:
+    app = _start_app(bench, load.app)
+    callee = _start_envoy(bench, (app.port,), number=0, role="server")
+    callers = [_start_envoy(bench, (callee.port,), number, role="client") for number in range(load.callers)]
+    pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], **NO_SERVERS}
+    return _prepare_client(bench, load, [caller.port for caller in callers], pids)
+
+
+def _prepare_balancers(start: Callable[..., Nginx | Envoy], load: Load, bench: BenchEnvironment) -> Measurement:
     workers = _start_workers(bench)
-    callers = [_start_nginx(bench, tuple(each.port for each in workers), number) for number in range(load.callers)]
+    callers = [start(bench, tuple(each.port for each in workers), number) for number in range(load.callers)]
     pids = {"sidecars": [proxy.pid for proxy in callers], "apps": [each.pid for each in workers], **NO_SERVERS}
     return _prepare_client(bench, load, [caller.port for caller in callers], pids)
 
@@ -356,13 +457,16 @@ def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
 
 _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] = {
     PIKA: ("Plain pika", partial(_prepare_amqp_client, python_command(baseline.__name__), [baseline.QUEUE])),
+    CAPTURED: ("meshq, captured", _prepare_captured),
     MESH: ("meshq", _prepare_mesh),
     QUEUED: ("meshq with `fastPath: false`", partial(_prepare_mesh, mode=QUEUED)),
     PEER_TO_PEER: ("meshq with `peerToPeer: true`", partial(_prepare_mesh, mode=PEER_TO_PEER)),
     SDK: ("meshq, SDK at both ends", _prepare_sdk),
     MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
+    ENVOY: ("Envoy sidecars, mutual TLS", _prepare_envoy),
     NGINX: ("nginx sidecars, mutual TLS", _prepare_nginx),
-    "least-conn": ("nginx with `least_conn`", _prepare_least_conn),
+    "least-conn": ("nginx with `least_conn`", partial(_prepare_balancers, _start_nginx)),
+    "least-request": ("Envoy with `LEAST_REQUEST`", partial(_prepare_balancers, partial(_start_envoy, role="plain"))),
     "direct": ("Direct connection", _prepare_direct),
     "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
     "http2": ("Gateway, HTTP/2", partial(_prepare_gateway, ["--http2"])),
@@ -382,13 +486,19 @@ def _build_rate_workload(rate: int, seconds: float, *names: str) -> Workload:
 
 
 WORKLOADS = (
-    _build_rate_workload(20, 4, NGINX, MESH),
-    _build_rate_workload(200, 2, NGINX, MESH, PEER_TO_PEER, QUEUED),
-    _build_rate_workload(1000, 1.5, NGINX, MESH, PEER_TO_PEER),
+    _build_rate_workload(20, 4, NGINX, ENVOY, CAPTURED, MESH),
+    _build_rate_workload(200, 2, NGINX, ENVOY, CAPTURED, MESH, PEER_TO_PEER, QUEUED),
+    _build_rate_workload(500, 2, NGINX, ENVOY, CAPTURED, MESH, PEER_TO_PEER),
+    Workload(
+        TOKENS,
+        f"{tokens.STREAMS} streams of {tokens.TOKENS_PER_SECOND} tokens a second",
+        _build_cases(Load(0, app=TOKENS), ENVOY, CAPTURED),
+        is_open_loop=True,
+    ),
     Workload(
         RESTART,
         f"An app that restarts for {RESTART_SECONDS:g} s, at 50 calls a second",
-        _build_cases(Load(0, app=RESTART, rate=50, seconds=6), NGINX, MESH),
+        _build_cases(Load(0, app=RESTART, rate=50, seconds=6), NGINX, ENVOY, MESH),
         is_open_loop=True,
         max_rounds=1,
     ),
@@ -402,18 +512,20 @@ WORKLOADS = (
     Workload(
         UNEQUAL,
         "Four single-slot workers of unequal speed",
-        _build_cases(Load(0, callers=8, app=UNEQUAL, slots=1, rate=UNEQUAL_RATE, seconds=15), "least-conn", MESH),
+        _build_cases(
+            Load(0, callers=8, app=UNEQUAL, slots=1, rate=UNEQUAL_RATE, seconds=15), "least-conn", "least-request", MESH
+        ),
         is_open_loop=True,
     ),
     Workload(
         "sequential",
         "Request-reply, sequential",
-        _build_cases(Load(1), PIKA, MESH, PEER_TO_PEER, QUEUED, SDK, MOLECULER, NGINX),
+        _build_cases(Load(1), PIKA, CAPTURED, MESH, PEER_TO_PEER, QUEUED, SDK, MOLECULER, ENVOY, NGINX),
     ),
     Workload(
         "concurrent",
         "Request-reply, 32 concurrent, one caller",
-        _build_cases(Load(32), PIKA, MESH, PEER_TO_PEER, QUEUED, SDK, GRPC, MOLECULER, NGINX),
+        _build_cases(Load(32), PIKA, CAPTURED, MESH, PEER_TO_PEER, QUEUED, SDK, GRPC, MOLECULER, ENVOY, NGINX),
     ),
     Workload(
         "callers",
@@ -423,7 +535,7 @@ WORKLOADS = (
     Workload(
         "large",
         "Request-reply, 1 MB bodies",
-        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, PEER_TO_PEER, NGINX),
+        _build_cases(Load(8, body_bytes=1_000_000), PIKA, CAPTURED, MESH, PEER_TO_PEER, ENVOY, NGINX),
     ),
     Workload(
         "page",

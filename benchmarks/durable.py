@@ -1,4 +1,4 @@
-"""Benchmarks of durable messages: accepting jobs, and draining a backlog into an app.
+"""Benchmarks of durable messages: accepting jobs, a job's time to its result, and draining a backlog into an app.
 
 All cases use one virtual host whose queues are purged after each measurement, so the baseline (plain pika) and the mesh use
 the same three-member quorum queues with the same arguments. The baseline publishes only `BODY`: the envelope counts as
@@ -37,7 +37,7 @@ WORK_QUEUE = topology.work_queue(TOPIC)
 SUBSCRIPTION_QUEUE = topology.subscription_queue(mesh.SERVICE, "bench", topic_name(EVENT, 1))
 RESULTS_QUEUE = topology.results_queue(mesh.CALLER)
 QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE)
-PEER_PACKAGES = ROOT / "build" / "job-peers"
+PEER_PACKAGES = ROOT / "build" / "peers"
 
 CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
 EVENT_PATH = f"/v1/publish/{EVENT}"
@@ -95,11 +95,6 @@ def _start_sender(settings: Mapping[str, str]) -> AbstractContextManager[mesh.Si
     return mesh.start_ready_sidecar({**settings, "MESHQ_SERVICE": mesh.CALLER})
 
 
-def _get_redis_url(bench: BenchEnvironment, settings: Mapping[str, str]) -> str:
-    """Return the URL of the mesh's database, without TLS."""
-    return f"{bench.registry.url}/{settings['MESHQ_REGISTRY_URL'].rpartition('/')[2]}"
-
-
 def _http_load_command(sidecar: mesh.SidecarProcess, load: Sequence[str], limit: str) -> Sequence[str]:
     path, *options = load
     return python_command("benchmarks.http_load", path, str(sidecar.port), *options, limit)
@@ -124,10 +119,10 @@ def _run_peer(peer: str, action: str, bench: BenchEnvironment, settings: Mapping
     env = (
         f"PEER={peer}",
         f"BROKER_URL={_create_vhost(bench)}",
-        f"REDIS_URL={_get_redis_url(bench, settings)}",
+        f"REDIS_URL={bench.get_plain_redis_url(settings)}",
         f"PYTHONPATH={PEER_PACKAGES}",
     )
-    amount = bench.seconds if action == "send" else bench.count // JOB_BACKLOG_DIVISOR
+    amount = bench.count // JOB_BACKLOG_DIVISOR if action == "drain" else bench.seconds
     sample = run_client(("env", *env, *python_command("benchmarks.job_peers", action, str(amount))), {})
     with _open_channel(_create_vhost(bench)) as channel:
         channel.queue_delete(peer)
@@ -136,6 +131,20 @@ def _run_peer(peer: str, action: str, bench: BenchEnvironment, settings: Mapping
 
 def _build_peer_cases(action: str) -> dict[str, Case]:
     return {peer: _build_case(peer.title(), partial(_run_peer, peer, action)) for peer in ("celery", "dramatiq")}
+
+
+# --- from submission to result ----------------------------------------------------------------------------------------
+
+
+def _await_results(bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
+    port = free_port()
+    with (
+        Host.start_process(python_command("benchmarks.echo", str(port))) as app,
+        _start_sender(settings) as sender,
+        mesh.start_ready_sidecar({**settings, **mesh.app_settings(port)}) as worker,
+    ):
+        command = python_command("benchmarks.sdk", "send", sender.url, mesh.SERVICE, f"--seconds={bench.seconds}")
+        return run_client(command, {"sidecars": [sender.pid, worker.pid], "apps": [app.pid]})
 
 
 # --- draining ---------------------------------------------------------------------------------------------------------
@@ -165,7 +174,7 @@ def _drain_into_http_app(
     """The sender keeps running, and the measurement lasts until it has stored the last result."""
     port, count = free_port(), bench.count // (JOB_BACKLOG_DIVISOR if queue == WORK_QUEUE else 1)
     worker_settings = {**settings, **mesh.app_settings(port), "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}
-    with _start_sender(settings) as sender, redis.Redis.from_url(_get_redis_url(bench, settings)) as store:
+    with _start_sender(settings) as sender, redis.Redis.from_url(bench.get_plain_redis_url(settings)) as store:
 
         def has_all_results() -> bool:
             return queue != WORK_QUEUE or len(store.keys("*:result:*")) >= count
@@ -205,6 +214,11 @@ WORKLOADS = (
             MESH: _build_case("meshq", partial(_publish_over_http, CALL_LOAD)),
             **_build_peer_cases("send"),
         },
+    ),
+    Workload(
+        "result",
+        "One job at a time, from submission to result",
+        {**_build_peer_cases("result"), MESH: _build_case("meshq", _await_results)},
     ),
     Workload(
         "jobs",

@@ -4,6 +4,7 @@ Usage: `python -m benchmarks.echo PORT [SECONDS_PER_CALL [SLOTS [MAX_REQUESTS]]]
 """
 
 import asyncio
+import os
 import sys
 from functools import partial
 from typing import cast
@@ -55,9 +56,10 @@ class Worker(Echo):
 
 async def serve(port: int, seconds: float = 0, slot_count: float = 1, max_requests: float = 10**9) -> None:
     slots, requests = asyncio.Semaphore(int(slot_count)), asyncio.Semaphore(int(max_requests))
+    host = os.environ.get("BENCH_APP_HOST", "127.0.0.1")  # see network.py, which would be slow to import
     async with asyncio.TaskGroup() as tasks:
         create_app = partial(Worker, seconds, slots, requests, tasks) if seconds else Echo
-        await asyncio.get_running_loop().create_server(create_app, "127.0.0.1", port, backlog=4096)
+        await asyncio.get_running_loop().create_server(create_app, host, port, backlog=4096)
         await asyncio.Event().wait()
 
 

@@ -133,7 +133,7 @@ async def repeat_calls(calls: Sequence[Callable[[], Awaitable[None]]], times: in
 async def _connect(port: int, body: bytes, arguments: argparse.Namespace) -> Callable[[], Awaitable[None]]:
     """Open a connection, and return a function that sends one request on it and checks the response."""
     protocol_factory = partial(Http2Caller, arguments.path, port, len(body)) if arguments.http2 else Http1Caller
-    _, caller = await asyncio.get_running_loop().create_connection(protocol_factory, "127.0.0.1", port)
+    _, caller = await asyncio.get_running_loop().create_connection(protocol_factory, arguments.host, port)
     if arguments.http2:
         request = body
     elif arguments.batch:
@@ -171,6 +171,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("path")
     parser.add_argument("ports", type=int, nargs="+", help="the connections are spread evenly over these ports")
+    parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--body-bytes", type=int, default=len(BODY))
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)

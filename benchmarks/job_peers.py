@@ -1,7 +1,8 @@
 """Celery and Dramatiq with meshq's guarantees: a quorum queue, confirms, late acknowledgements and results in Redis.
 
-Usage: `python -m benchmarks.job_peers send SECONDS` or `drain COUNT`, with the variables PEER, BROKER_URL and REDIS_URL.
-Each has one worker process per core, and prefetches about 500 messages, as a meshq sidecar does.
+Usage: `python -m benchmarks.job_peers send SECONDS`, `result SECONDS` or `drain COUNT`, with the variables PEER,
+BROKER_URL and REDIS_URL. Each has one worker process per core, and prefetches about 500 messages, as a meshq sidecar
+does.
 """
 
 import asyncio
@@ -11,8 +12,9 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -30,8 +32,9 @@ DRAIN_TIMEOUT_SECONDS = 300.0
 _counter = os.open(os.environ.get("COUNTER_FILE", os.devnull), os.O_WRONLY | os.O_APPEND)
 
 
-def job(_: object) -> None:
+def job(_: object) -> bool:
     os.write(_counter, b".")
+    return True
 
 
 if PEER == "celery":
@@ -71,18 +74,39 @@ async def send_for(seconds: float) -> None:
 def drain(count: int) -> None:
     with ThreadPoolExecutor(CONCURRENCY) as threads:
         list(threads.map(lambda _: send(VALUE) and None, range(count)))
-    with NamedTemporaryFile() as counter:
-        env, file = os.environ | {"COUNTER_FILE": counter.name}, Path(counter.name)
-        command = [sys.executable, "-m", *worker]
-        process = subprocess.Popen(command, env=env, stdout=sys.stderr, stderr=subprocess.DEVNULL, process_group=0)
-        try:
-            first_count, started_at, cpu = _wait_for_jobs(file, 1, process.pid)
-            print("measuring", flush=True)
-            _, ended_at, end_cpu = _wait_for_jobs(file, count, process.pid)
-            print_result(count - first_count, 0, ended_at - started_at, end_cpu - cpu, None, None)
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+    with NamedTemporaryFile() as counter, _run_workers(counter.name) as group:
+        first_count, started_at, cpu = _wait_for_jobs(Path(counter.name), 1, group)
+        print("measuring", flush=True)
+        _, ended_at, end_cpu = _wait_for_jobs(Path(counter.name), count, group)
+        print_result(count - first_count, 0, ended_at - started_at, end_cpu - cpu, None, None)
+
+
+async def await_results(seconds: float) -> None:
+    """Send one job at a time. The result counts only this process's CPU time, and not that of the workers."""
+
+    async def send_one() -> None:
+        message = send(VALUE)
+        if PEER == "celery":
+            message.get(timeout=DRAIN_TIMEOUT_SECONDS)
+        else:
+            message.get_result(block=True, timeout=round(1000 * DRAIN_TIMEOUT_SECONDS))
+
+    with _run_workers(os.devnull):
+        await send_one()  # waits for the workers to start
+        await run_closed_loop([send_one], seconds)
+
+
+@contextmanager
+def _run_workers(counter_file: str) -> Iterator[int]:
+    """Yield the workers' process group. Each job appends a byte to `counter_file`."""
+    env = os.environ | {"COUNTER_FILE": counter_file}
+    command = [sys.executable, "-m", *worker]
+    process = subprocess.Popen(command, env=env, stdout=sys.stderr, stderr=subprocess.DEVNULL, process_group=0)
+    try:
+        yield process.pid
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
 
 
 def _wait_for_jobs(counter: Path, count: int, group: int) -> tuple[int, float, float]:
@@ -102,5 +126,7 @@ def _wait_for_jobs(counter: Path, count: int, group: int) -> tuple[int, float, f
 if __name__ == "__main__":
     if sys.argv[1] == "send":
         asyncio.run(send_for(float(sys.argv[2])))
+    elif sys.argv[1] == "result":
+        asyncio.run(await_results(float(sys.argv[2])))
     else:
         drain(int(sys.argv[2]))

@@ -2,7 +2,8 @@
 
 A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
 the keys `calls` (number of measured messages), `warm_up_calls`, `seconds`, `cpu` (its own CPU seconds), `p50_ms` and
-`p99_ms`. The percentiles are null for a client that measures no latency. The key `failures` is optional.
+`p99_ms`. The percentiles are null for a client that measures no latency. The keys `failures` and `first_token_ms`
+are optional.
 """
 
 import asyncio
@@ -48,6 +49,8 @@ class Sample:
     fast_path_share: float | None = None
     """The share of the messages that took the fast path, from 0 to 1. None if the fast path is disabled."""
     failures: int = 0
+    first_token_ms: float | None = None
+    """For token streams, the median time from a request to its first token."""
 
 
 def python_command(module: str, *arguments: str) -> tuple[str, ...]:
@@ -146,6 +149,7 @@ def collect_sample(
         {role: seconds * 1e6 / result["calls"] for role, seconds in cpu.items() if roles[role] or role == "apps"},
         100 * stolen / (total or 1),
         failures=result.get("failures", 0),
+        first_token_ms=result.get("first_token_ms"),
     )
 
 
@@ -183,12 +187,12 @@ def print_result(
     cpu: float,
     p50_ms: float | None,
     p99_ms: float | None,
-    failures: int = 0,
+    **optional: float,
 ) -> None:
     result = {
         "calls": calls,
         "warm_up_calls": warm_up_calls,
-        "failures": failures,
+        **optional,
     }
     print(json.dumps({**result, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
 
@@ -217,11 +221,11 @@ async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], second
 
 
 def print_latencies(
-    latencies: list[float], warm_up_calls: int, seconds: float, cpu: float, messages: int = 1, failures: int = 0
+    latencies: list[float], warm_up_calls: int, seconds: float, cpu: float, messages: int = 1, **optional: float
 ) -> None:
     latencies.sort()
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms, failures)
+    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms, **optional)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

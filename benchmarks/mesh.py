@@ -101,6 +101,7 @@ def start_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[Sidecar
     """Start a sidecar. `module` names another module to run with the sidecar's settings, and its arguments."""
     port, admin = free_port(), free_port()
     env = _build_environment(settings) | {"MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_ADMIN_PORT": str(admin)}
+    env.setdefault("MESHQ_CAPTURE", "disabled")  # all sidecars share a network namespace, and so the capture port
     if not module:
         env |= {"MESHQ_PORT": str(port), "MESHQ_DNS_PORT": str(free_port())}
     process = subprocess.Popen(python_command(*(module or ("meshq_sidecar",))), env=env)

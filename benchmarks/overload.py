@@ -26,8 +26,8 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from benchmarks import mesh, page
 from benchmarks import overload_cases as cases
+from benchmarks import page
 from benchmarks.measure import Host
 from benchmarks.overload_cases import Result
 from benchmarks.overload_report import CASE_TITLES, FAULTS, MESHQ, SWEEPS, Row, format_result, format_rows, write_plot
@@ -46,7 +46,7 @@ def _start_systems(stack: ExitStack, bench: BenchEnvironment, callers: int, argu
     server_pids = {"broker": Host.server_pids(), "redis": Host.server_pids("-server")}
 
     def start_mesh(checkout: Path) -> MeshSystem:
-        return MeshSystem(stack, stack.enter_context(mesh.new_mesh(bench)), checkout, callers, server_pids)
+        return MeshSystem(stack, bench, checkout, callers, server_pids)
 
     nginx = {} if arguments.no_nginx else {NGINX: NginxSystem(bench.certificates, callers)}
     return {MESHQ: start_mesh(ROOT), **nginx, **{checkout.name: start_mesh(checkout) for checkout in arguments.compare}}

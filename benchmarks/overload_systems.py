@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from benchmarks import mesh
 from benchmarks.measure import python_command, wait_until
+from benchmarks.rounds import BenchEnvironment
 from tests.support.servers.nginx import running_nginx
 from tests.support.servers.processes import free_port, is_listening, wait_for
 
@@ -58,15 +59,17 @@ class MeshSystem:
     def __init__(
         self,
         stack: ExitStack,
-        settings: Mapping[str, str],
+        bench: BenchEnvironment,
         checkout: Path,
         callers: int,
         server_pids: Mapping[str, Sequence[int]],
     ) -> None:
+        settings = stack.enter_context(mesh.new_mesh(bench))
         # Without PYTHONSAFEPATH, the working directory takes precedence over the checkout.
         self._settings = {**settings, "PYTHONPATH": f"{checkout}:{checkout}/sidecar", "PYTHONSAFEPATH": "1"}
         self._server_pids = server_pids
-        self._callers = [self._start_sidecar(stack, {"MESHQ_SERVICE": mesh.CALLER}) for _ in range(callers)]
+        caller_settings = bench.move_to_other_node(settings) | {"MESHQ_SERVICE": mesh.CALLER}
+        self._callers = [self._start_sidecar(stack, caller_settings) for _ in range(callers)]
 
     def start_service(self, stack: ExitStack, name: str, spec: ServiceSpec) -> Target:
         apps = [App(stack, spec) for _ in range(spec.instances)]

@@ -1,6 +1,6 @@
-"""Writes the results of a run into docs/reference/benchmarks.md and the README.
+"""Writes the results of a run into docs/reference/benchmarks.md, the sizing guide and the README.
 
-Both are written by hand, except for the blocks between `<!-- name -->` and `<!-- /name -->`.
+They are written by hand, except for the blocks between `<!-- name -->` and `<!-- /name -->`.
 """
 
 import json
@@ -16,11 +16,12 @@ from subprocess import run
 import redis
 
 from benchmarks import report
-from benchmarks.rounds import MESH, PEER_TO_PEER, QUEUED, SDK, BenchEnvironment, Samples, Workload
+from benchmarks.rounds import CAPTURED, MESH, PEER_TO_PEER, QUEUED, SDK, BenchEnvironment, Samples, Workload
 from tests.support import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
 PLOT = ROOT / "docs" / "images" / "benchmark-calls.svg"
+SIZING_GUIDE = ROOT / "docs" / "operate" / "index.md"
 PLOTTED_WORKLOAD = "concurrent"
 
 
@@ -50,9 +51,9 @@ def describe_setup(bench: BenchEnvironment, rounds: int) -> str:
     with redis.Redis.from_url(bench.registry.url) as client:
         redis_version = client.info("server")["redis_version"]
     moleculer = json.loads((ROOT / "benchmarks/moleculer/package.json").read_text())["dependencies"]["moleculer"]
-    lock = (ROOT / "benchmarks/job-peers.lock").read_text()
-    versions = re.findall(r"^(celery|dramatiq)\b.*?==(\S+)", lock, re.MULTILINE)
-    peers = " and ".join(f"{name.title()} {version}" for name, version in versions)
+    lock = (ROOT / "benchmarks/peers.lock").read_text()
+    versions = re.findall(r"^(celery|dramatiq|envoy)\b.*?==(\S+)", lock, re.MULTILINE)
+    peers = ", ".join(f"{name.title()} {version}" for name, version in versions)
     return (
         f"- **Hardware:** one machine with {describe_hardware()}, which runs all processes.\n"
         f"- **meshq:** Python {platform.python_version()}. The baseline and the apps use the same Python.\n"
@@ -80,7 +81,9 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
         [case.label.replace("`", "") for case in workload.cases.values()],
         [median(each) for each in rates],
         xerr=[[median(each) - min(each) for each in rates], [max(each) - median(each) for each in rates]],
-        color=["#2f6fde" if name in (MESH, PEER_TO_PEER, QUEUED, SDK) else "#9aa5b1" for name in workload.cases],
+        color=[
+            "#2f6fde" if name in (CAPTURED, MESH, PEER_TO_PEER, QUEUED, SDK) else "#9aa5b1" for name in workload.cases
+        ],
         capsize=3,
     )
     axes.invert_yaxis()
@@ -91,12 +94,13 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
 
 
 def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSidecar, setup: str) -> None:
-    """Write the page's tables, its plot and the README's table from a run of all default workloads."""
+    """Write the page's tables, its plot, the sizing guide and the README's table from a run of all default workloads."""
     summary = report.format_overview(samples)
     blocks = {"summary": summary, "setup": setup, "idle": str(idle)}
     blocks |= {workload.name: report.format_workload(workload, samples) for workload in workloads}
     # The site's Markdown parser needs a blank line between a comment and a table or list.
     replace_blocks(PAGE, {name: f"\n{content}\n" for name, content in blocks.items()})
+    replace_blocks(SIZING_GUIDE, {"sizing": f"\n{report.format_sizing(workloads, samples)}\n"})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
         f"Default settings unless stated, with TLS, Python {platform.python_version()}, on {describe_hardware()} shared with three RabbitMQ nodes. "

@@ -1,12 +1,16 @@
 """Formats the results as Markdown tables: medians over the rounds, with each rate relative to its round's baseline."""
 
+import math
 from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.rounds import MESH, NGINX, Samples, Workload
+from benchmarks.rounds import CAPTURED, ENVOY, MESH, NGINX, Samples, Workload
 
 _CPU_ROLES = {"sidecars": "Sidecars", "broker": "Broker", "redis": "Redis"}
+SIZING_HEADROOM = 1.5
+"""A sidecar's CPU request as a multiple of its measured use, for bursts and for the dearer of the two directions."""
+REQUEST_STEP_MILLICORES = 50
 
 
 class IdleSidecar(NamedTuple):
@@ -66,8 +70,36 @@ def _format_open_loop(workload: Workload, samples: Samples) -> str:
     )
 
 
+def _format_tokens(workload: Workload, samples: Samples) -> str:
+    rows = []
+    for name, case in workload.cases.items():
+        rounds = samples[workload.name, name]
+        keys = ("first_token_ms", "p50_ms", "p99_ms")
+        latencies = [_format_median((getattr(each, key) for each in rounds), ",.1f") for key in keys]
+        cpu = [_format_median((each.cpu_us.get(role) for each in rounds), ",.0f") for role in ("sidecars", "broker")]
+        rows.append((case.label, *latencies, *cpu))
+    latency_titles = ("First token, p50 (ms)", "Each token, p50 (ms)", "Each token, p99 (ms)")
+    return format_table(("Case", *latency_titles, "Sidecars (µs)", "Broker (µs)"), rows)
+
+
+def format_sizing(workloads: Sequence[Workload], samples: Samples) -> str:
+    """Format the sizing guide, from the captured calls at each fixed rate."""
+    rows = []
+    for workload in workloads:
+        if workload.name.startswith("rate-"):
+            rounds = samples[workload.name, CAPTURED]
+            sidecar = median(each.cpu_us["sidecars"] * each.rate / 1000 for each in rounds) / 2
+            broker = median(each.cpu_us["broker"] * each.rate / 1000 for each in rounds)
+            request = REQUEST_STEP_MILLICORES * math.ceil(SIZING_HEADROOM * sidecar / REQUEST_STEP_MILLICORES)
+            rows.append((workload.name.removeprefix("rate-"), f"{sidecar:.0f}m", f"`{request}m`", f"{broker:.0f}m"))
+    heading = ("Calls a second in one pod", "Measured CPU", "`meshq.io/sidecar-cpu-request`", "All RabbitMQ nodes")
+    return format_table(heading, rows)
+
+
 def format_workload(workload: Workload, samples: Samples) -> str:
     """Format all cases of one workload."""
+    if samples[workload.name, workload.baseline][0].first_token_ms is not None:
+        return _format_tokens(workload, samples)
     if workload.is_open_loop:
         return _format_open_loop(workload, samples)
     rows = []
@@ -103,18 +135,21 @@ def format_overview(samples: Samples) -> str:
 
     rows = [
         (
-            "Median latency at 200 calls a second",
-            *(f"{get('rate-200', case, 'p50_ms'):.1f} ms" for case in (MESH, NGINX)),
+            "Median latency at 200 captured calls a second",
+            *(f"{get('rate-200', case, 'p50_ms'):.1f} ms" for case in (CAPTURED, ENVOY, NGINX)),
         ),
-        ("Calls a second, 32 concurrent", *(f"{get('concurrent', case, 'rate'):,.0f}" for case in (MESH, NGINX))),
-        ("Failed calls while the app restarts", *(format_failures("restart", case) for case in (MESH, NGINX))),
+        (
+            "Captured calls a second, 32 concurrent",
+            *(f"{get('concurrent', case, 'rate'):,.0f}" for case in (CAPTURED, ENVOY, NGINX)),
+        ),
+        ("Failed calls while the app restarts", *(format_failures("restart", case) for case in (MESH, ENVOY, NGINX))),
         (
             "p99 with one slow worker of four, each with `MESHQ_APP_CONCURRENCY=1`",
-            *(f"{get('unequal', case, 'p99_ms'):,.0f} ms" for case in (MESH, "least-conn")),
+            *(f"{get('unequal', case, 'p99_ms'):,.0f} ms" for case in (MESH, "least-request", "least-conn")),
         ),
     ]
     meshq, celery, dramatiq = (get("jobs", case, "rate") for case in (MESH, "celery", "dramatiq"))
     return (
-        f"{format_table(('Request-reply', 'meshq', 'nginx'), rows)}\n\nWith equal guarantees and stored results, meshq "
+        f"{format_table(('Request-reply', 'meshq', 'Envoy', 'nginx'), rows)}\n\nWith equal guarantees and stored results, meshq "
         f"completes {meshq:,.0f} jobs a second, Celery {celery:,.0f} and Dramatiq {dramatiq:,.0f}."
     )

@@ -23,6 +23,8 @@ from tests.support.servers.redis import RedisServer
 PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
 PEER_TO_PEER = "peer-to-peer"
+CAPTURED = "captured"
+ENVOY = "envoy"
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,6 +51,16 @@ class BenchEnvironment:
             "MESHQ_TLS_CA": str(self.certificates / "ca.crt"),
             "MESHQ_LOG_LEVEL": "warning",
         }
+
+    def move_to_other_node(self, settings: Mapping[str, str]) -> dict[str, str]:
+        """Return the settings for a caller on the second broker node. With three nodes, most calls cross nodes."""
+        first, second, _ = (cast(LocalNode, node) for node in self.cluster.nodes)
+        url = settings["MESHQ_BROKER_URL"].replace(f":{first.tls_port}/", f":{second.tls_port}/")
+        return {**settings, "MESHQ_BROKER_URL": url}
+
+    def get_plain_redis_url(self, settings: Mapping[str, str]) -> str:
+        """Return the URL of a mesh's database, without TLS."""
+        return f"{self.registry.url}/{settings['MESHQ_REGISTRY_URL'].rpartition('/')[2]}"
 
 
 def _write_certificates(folder: Path) -> None:

@@ -3,6 +3,7 @@
 - `serve`: echoes calls and discards events until it is terminated. With `--count`, it prints its result after that many
   events, measured from the first to the last.
 - `call`: a closed loop of request-reply calls.
+- `send`: sends one job at a time, and awaits its result.
 
 Bodies are Python values rather than bytes, so they are encoded and decoded at both ends, as in a real app.
 """
@@ -61,9 +62,20 @@ async def call(url: str, name: str, concurrency: int, seconds: float) -> None:
         await run_closed_loop([call_once] * concurrency, seconds)
 
 
+async def send(url: str, name: str, seconds: float) -> None:
+    async with Mesh(url) as mesh:
+
+        async def send_once() -> None:
+            job = await mesh.send(f"{name}@1", OPERATION, VALUE, returns=dict)
+            if await job.result() != VALUE:
+                raise RuntimeError("the result differs from the request")
+
+        await run_closed_loop([send_once], seconds)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("role", choices=["serve", "call"])
+    parser.add_argument("role", choices=["serve", "call", "send"])
     parser.add_argument("url")
     parser.add_argument("service", help="the service to run or to call")
     parser.add_argument("--concurrency", type=int, default=1)
@@ -72,6 +84,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.role == "serve":
         uvloop.run(serve(arguments.url, arguments.service, arguments.count))
+    elif arguments.role == "send":
+        uvloop.run(send(arguments.url, arguments.service, arguments.seconds))
     else:
         uvloop.run(call(arguments.url, arguments.service, arguments.concurrency, arguments.seconds))
 

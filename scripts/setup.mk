@@ -2,6 +2,7 @@
 
 .PHONY: need-python need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-helm
 .PHONY: need-kubernetes need-seaweedfs need-postgresql need-h2spec need-grpc-suites need-keda need-compose need-llama
+.PHONY: need-bench-servers
 
 bin := .venv/bin
 # Each target installs only the Python packages that it needs into .venv. Each of these sets includes the one before.
@@ -11,11 +12,12 @@ check-packages := .venv/.installed-check
 all-packages := .venv/.installed-dev
 uv := $(bin)/python -m scripts.run_uv
 
-# The extended suite runs the pinned server versions from conda-forge if it can. With SERVERS= it uses those on the PATH.
+# The extended suite and the benchmarks run the pinned server versions from conda-forge if it can. With SERVERS= it uses those on the PATH.
 pinned-version = $(shell sed -n 's/^ *image: $(1):\([0-9.]*\).*/\1/p' broker-config/compose.yaml)
 SERVERS ?= $(if $(shell command -v micromamba 2>/dev/null),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
 servers := $(if $(SERVERS),$(CURDIR)/.venv/servers-$(firstword $(shell echo '$(SERVERS)' | cksum)))
-long-environment = $(if $(servers),PATH="$(servers)/bin:$$PATH") MESHQ_TEST_LONG=1
+servers-path = $(if $(servers),PATH="$(servers)/bin:$$PATH")
+long-environment = $(servers-path) MESHQ_TEST_LONG=1
 
 # Finds servers and programs. As root on Debian it installs the missing ones; otherwise tests that lack a program are skipped.
 prepare := $(bin)/python -m tests.support.servers
@@ -29,6 +31,9 @@ need-test-tools: $(test-packages) try-helm
 
 need-all-test-tools: $(all-packages) try-helm $(servers)
 	@$(long-environment) $(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
+
+need-bench-servers: $(test-packages) $(servers)
+	@$(servers-path) MESHQ_TEST_SERVERS=installed $(prepare) servers ip nft
 
 # Installs an optional program. If that fails, the tests that need it are skipped.
 try-%: .venv/.locked
@@ -191,7 +196,7 @@ build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
 	@mkdir -p $(@D) && cp $(<D)/package*.json $(@D)
 	@npm ci --silent --ignore-scripts --prefix $(@D) && touch $@
 
-build/job-peers: benchmarks/job-peers.lock .venv/.locked
+build/peers: benchmarks/peers.lock .venv/.locked
 	@$(install-apart)
 
 # The apps that `make migration` runs, and their dependencies.
