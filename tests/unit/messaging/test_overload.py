@@ -12,7 +12,7 @@ import pytest
 from meshq.messaging.calls import backlog
 from meshq.runtime.clock import ManualClock
 from meshq_sidecar.inbound.app_client import AppClient
-from tests.support.harness import Harness, Pod, Response
+from tests.support.harness import AppRequest, Harness, Pod, Response
 
 pytestmark = pytest.mark.slow
 
@@ -163,7 +163,15 @@ async def test_high_priority_calls_succeed_while_other_callers_overload_the_serv
 
 
 async def test_overload_with_a_timeout_as_short_as_the_lookahead(harness: Harness) -> None:
-    await start_orders(harness, seconds=0.02)
+    orders = await start_orders(harness, seconds=None)
+    busy_until = harness.now
+
+    def work_even_if_abandoned(request: AppRequest) -> None:
+        nonlocal busy_until
+        busy_until = max(busy_until, harness.now) + 0.02
+        asyncio.get_running_loop().call_later(busy_until - harness.now, request.respond)
+
+    orders.app.handler = work_even_if_abandoned
     shop = await harness.start_client("shop")
     calls = []
     for _ in range(250):
