@@ -375,7 +375,7 @@ class RequestReplyClient:
 
     def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:
         was_sent_directly = call.appointment is not None and call.appointment.copy is None
-        if was_sent_directly:
+        if was_sent_directly and not call.has_placeholder:
             self._sender.metrics.count(f"fast_path_fallback:{release.reason.value}")
         match release.reason:
             case ReleaseReason.NOT_READY:

@@ -106,7 +106,8 @@ class Dispatcher:
             if is_sent:
                 call.batch_number = self._last_batch_number
                 call.is_sent = True
-                self._sender.metrics.count("fast_path_sent")
+                if not call.has_placeholder:
+                    self._sender.metrics.count("fast_path_sent")
             else:
                 call.post(Signal.RETURNED)
 

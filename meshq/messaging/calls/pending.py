@@ -136,6 +136,11 @@ class PendingCall(AwaitedCall, kw_only=True):
         return may_replace_holder(self.is_idempotent, self.crash_count)
 
     @property
+    def has_placeholder(self) -> bool:
+        """Whether the call has waited in its queue as a placeholder. Sending it directly is then not the fast path."""
+        return self.has_large_body and self.is_queued
+
+    @property
     def waiting_since(self) -> float:
         """The monotonic time from which the default timeout limits the wait for a holder."""
         return max(self.started_at, self.interrupted_at)

@@ -160,6 +160,7 @@ async def test_waiting_idempotent_call_with_a_large_body_is_retried_with_it(harn
 
     assert retry.body == LARGE_BODY
     assert (await call).status == 200
+    assert await checkout.metric("meshq_fast_path_sent_total") == 0
 
 
 async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republished(harness: Harness) -> None:
