@@ -30,6 +30,7 @@ from msgspec.structs import astuple, replace
 
 from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namespace
 from meshq.core.registry.capture import (
+    ZONE_LABEL,
     CaptureCaller,
     CaptureTable,
     Labels,
@@ -77,6 +78,7 @@ MAX_STARTUP_MS = 600_000
 """How long a pod counts as starting. It is the default `progressDeadlineSeconds` of a Deployment."""
 _STARTING_REASONS = (None, "ContainerCreating", "PodInitializing")
 """Any other reason for which a container waits is an error, such as `CrashLoopBackOff` or `ImagePullBackOff`."""
+_TOPOLOGY_ANNOTATIONS = ("service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints")
 _OTHER_MESH_PROXIES = ("istio-proxy", "linkerd-proxy")
 _ISTIO_AMBIENT_ANNOTATION = "ambient.istio.io/redirection"
 
@@ -232,8 +234,16 @@ def _find_start_ms(pod: KubeObject, ready_condition: KubeObject) -> int | None:
 
 
 def select_service(service: KubeObject) -> KubeObject:
-    """Reduce a Service to the fields of its `spec`, plus its `name` and its capture `choice`."""
-    return {"name": service["metadata"]["name"], "choice": get_capture_choice(service["metadata"]), **service["spec"]}
+    """Reduce a Service to the fields of its `spec`, plus its `name`, its capture `choice` and `prefers_same_zone`."""
+    metadata = service["metadata"]
+    annotations = metadata.get("annotations") or {}
+    has_topology_hints = any(annotations.get(name) in ("Auto", "auto") for name in _TOPOLOGY_ANNOTATIONS)
+    return {
+        "name": metadata["name"],
+        "choice": get_capture_choice(metadata),
+        "prefers_same_zone": has_topology_hints or bool(service["spec"].get("trafficDistribution")),
+        **service["spec"],
+    }
 
 
 def get_woken_workload(autoscaler: KubeObject) -> str:
@@ -364,6 +374,12 @@ def _is_headless(service: KubeObject) -> bool:
 
 def _has_special_routing(service: KubeObject) -> bool:
     return service.get("internalTrafficPolicy") == "Local" or bool(service.get("publishNotReadyAddresses"))
+
+
+def _lacks_zones(groups: Sequence["_Replicas"]) -> bool:
+    """Return whether there are Ready pods, and none has a zone. A pod gets its label only when it is scheduled."""
+    ready_templates = [group.template for group in groups if any(pod.is_ready for pod in group.pods)]
+    return bool(ready_templates) and not any(ZONE_LABEL in dict(template.labels) for template in ready_templates)
 
 
 def _check_pod_port(template: Template, port_spec: KubeObject) -> str:
@@ -640,6 +656,7 @@ class _TableBuilder:
             addresses=_get_addresses(service),
             target_port=_get_target_port(port_spec),
             has_affinity=service.get("sessionAffinity") == "ClientIP",
+            prefers_same_zone=service["prefers_same_zone"],
             is_strict=self._is_strict(service),
         )
 
@@ -663,6 +680,8 @@ class _TableBuilder:
         ports = {each: port for each in templates if (port := _resolve_target_port(each, row.target_port))}
         admits_all = all(is_open(port, self._ingress.find_open_ports(each.labels)) for each, port in ports.items())
         reason = self._check_pods(service, templates, admits_all=admits_all, has_allow=route_policy.allow is not None)
+        if row.prefers_same_zone and not reason and _lacks_zones(with_port):
+            reason = "unknown-zone"
         return replace(
             row,
             reason=self._namespace.reason or reason,

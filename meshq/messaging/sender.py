@@ -76,6 +76,8 @@ class Sender:
     """Adds a service to the snapshot's scope, if the registry is available. None if the scope is the whole mesh."""
     has_app: Callable[[], bool] = lambda: False
     """Returns whether an app is connected that can receive callbacks."""
+    get_zone: Callable[[], str] = lambda: ""
+    """Returns this instance's availability zone, or "" if it is unknown."""
     lacks_redis: Callable[[], bool] = lambda: False
     has_durable_queues: Callable[[], bool] = lambda: True
     wait_for_cancellation: Callable[[str, str], Coroutine[Any, Any, None]] = _never_learn_of_cancellation

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from meshq import backends
 from meshq.core import names
 from meshq.core.protocol.declarations import log_topology
+from meshq.core.registry.capture import ZONE_LABEL
 from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.registry.scope import WHOLE_MESH
 from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, MemoryBudget
@@ -269,6 +270,7 @@ class Sidecar:
             claim_check=self._close_on_stop(claim_check),
             activate=Activator(self._registry, clock, tasks).activate,
             has_app=self.app.serving.is_set,
+            get_zone=lambda: self._membership.registration.instance.metadata.get(ZONE_LABEL, ""),
             lacks_redis=lambda: self._outages.lacks_redis,
             has_durable_queues=lambda: self._service_queues.has_durable_queues,
             wait_for_cancellation=lambda job_id, callee: self._job_waits.wait_for_cancellation(job_id, callee),

@@ -28,12 +28,16 @@ OpenPort = str | tuple[int, int]
 """The name of a pod's port that a NetworkPolicy admits, or the first and the last number of a range."""
 OpenPorts = tuple[OpenPort, ...]
 
+ZONE_LABEL = "topology.kubernetes.io/zone"
+"""Kubernetes 1.35 and later copy this label from a node to its pods."""
+
 REASONS = {
     "opted-out": "it, its namespace or one of its pods has meshq.io/capture: disabled, or its pods get no sidecar",
     "headless": "it has no cluster IP",
     "no-selector": "it has no selector",
     "not-tcp": "it does not use TCP",
     "special-routing": "meshq cannot honour its internalTrafficPolicy or publishNotReadyAddresses",
+    "unknown-zone": f"it prefers the caller's zone, but its pods lack the label {ZONE_LABEL}, which Kubernetes 1.35 adds",
     "no-pods": "it selects no pod that has its target port",
     "unmeshed-pods": "it selects pods without a sidecar: if they should have one, restart them",
     "several-services": "its pods belong to several mesh services: give them the same meshq.io/service annotation",
@@ -128,6 +132,8 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     """A key of `MESH_ONLY_REASONS` that follows from its route policy, for the sidecars that have not read that."""
     pod_ports: tuple[PodPort, ...] = ()
     """The distinct ports to which `target_port` leads on its pods, or on the last pods that it had."""
+    prefers_same_zone: bool = False
+    """Whether the Service has `trafficDistribution` or topology-aware routing."""
 
     @property
     def may_use_mesh(self) -> bool:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from meshq.core.names import format_service, parse_topic, topic_name
-from meshq.core.registry.capture import ServicePort
+from meshq.core.registry.capture import ZONE_LABEL, ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
@@ -222,7 +222,8 @@ class Assignment(NamedTuple):
 class Balancer:
     """Tracks the instances that this caller uses."""
 
-    def __init__(self, snapshots: SnapshotSource, metrics: Metrics) -> None:
+    def __init__(self, snapshots: SnapshotSource, metrics: Metrics, get_own_zone: Callable[[], str]) -> None:
+        self._get_own_zone = get_own_zone
         self._metrics = metrics
         self._snapshots = snapshots
         self._snapshot = snapshots.snapshot
@@ -240,10 +241,13 @@ class Balancer:
     def select(self, topic: str, restriction: Restriction, now: float) -> Target | None:
         """Choose the available instance with the lowest load, and among equals a random one.
 
-        The loads are this caller's own and always current, so callers do not converge on one instance.
+        The loads are this caller's own and always current, so callers do not converge on one instance. If the call's
+        Service prefers the caller's zone, an instance there with a free slot comes before all others.
         """
         is_restricted = restriction is not UNRESTRICTED or self._ejected or self._stalled
         targets = self.list_eligible(topic, restriction, now) if is_restricted else self._list_ready(topic)
+        if restriction.port is not None and restriction.port.prefers_same_zone:
+            targets = self._list_free_in_own_zone(targets, now) or targets
         least_loaded: list[Target] = []
         lowest_load = math.inf
         for target in targets:
@@ -256,6 +260,11 @@ class Balancer:
         if len(least_loaded) < 2:
             return least_loaded[0] if least_loaded else None
         return random.choice(least_loaded)
+
+    def _list_free_in_own_zone(self, targets: list[Target], now: float) -> list[Target]:
+        zone = self._get_own_zone()
+        nearby = [each for each in targets if each.instance and each.instance.metadata.get(ZONE_LABEL) == zone]
+        return [target for target in nearby if target.held_call_count < target.capacity and target.is_available(now)]
 
     def list_eligible(
         self, topic: str, restriction: Restriction, now: float, waited_seconds: float = 0.0

@@ -84,7 +84,7 @@ class RequestReplyClient:
         self._clock = sender.clock
         self._encoder = CallEncoder(sender)
         self.calls: CallTable[PendingCall] = CallTable(sender.clock, sender.memory.outbound)
-        self.balancer = Balancer(sender.snapshots, sender.metrics)
+        self.balancer = Balancer(sender.snapshots, sender.metrics, sender.get_zone)
         self.inbox = Inbox(sender, self.calls, self.balancer)
         self.outbox = Outbox(sender)
         self._timers = CallTimers(sender, self.calls, self.balancer, self.inbox, self.outbox)

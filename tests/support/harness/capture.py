@@ -8,7 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint, ServicePort
+from meshq.core.registry.capture import (
+    CAPTURE_PORT,
+    TABLE_PREFIX,
+    ZONE_LABEL,
+    CaptureCaller,
+    CaptureTable,
+    Endpoint,
+    ServicePort,
+)
 from meshq.core.traffic.capture import find_policy_reason
 from meshq_sidecar.capture import rules
 from tests.support.harness import App, Harness, Pod
@@ -106,18 +114,21 @@ class Shop(CaptureRules):
         await self.set_table(*ports)
         return self.web
 
-    async def start(self, version: str = "1.0.0", slot: str = "blue", *, is_ready: bool = True, **settings: str) -> Pod:
+    async def start(
+        self, version: str = "1.0.0", slot: str = "blue", *, is_ready: bool = True, zone: str = "", **settings: str
+    ) -> Pod:
         """Start a pod of `orders`, whose app port is named `http`."""
         port = self.harness.network.new_port()
+        labels = {"app": "orders", "slot": slot} | ({ZONE_LABEL: zone} if zone else {})
         own = {
             "MESHQ_APP_PORT": str(port),
             "MESHQ_POD_PORTS": f"http={port}",
-            "MESHQ_LABELS": f"app=orders,slot={slot}",
+            "MESHQ_LABELS": ",".join(f"{name}={value}" for name, value in labels.items()),
         }
         pod = self.harness.create("orders", version, app=True, MESHQ_NAMESPACE="shop", **own, **settings)
         pod.app.port = port
         pod.app.respond_with(200)
-        self._labels[pod.instance] = {"app": "orders", "slot": slot}
+        self._labels[pod.instance] = labels
         await self.set_ready(pod, is_ready=False)
         await pod.app.start()
         await pod.start()

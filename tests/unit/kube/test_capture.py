@@ -114,6 +114,18 @@ def build(
         (service(selector=None), [pod()], "no-selector"),
         (service(internalTrafficPolicy="Local"), [pod()], "special-routing"),
         (service(publishNotReadyAddresses=True), [pod()], "special-routing"),
+        (service(trafficDistribution="PreferClose"), [pod() | READY], "unknown-zone"),
+        (
+            service(metadata={"annotations": {"service.kubernetes.io/topology-mode": "Auto"}}),
+            [pod() | READY],
+            "unknown-zone",
+        ),
+        (service(trafficDistribution="PreferClose"), [pod()], ""),
+        (
+            service(trafficDistribution="PreferClose"),
+            [pod(metadata={"labels": {"app": "orders", "topology.kubernetes.io/zone": "a"}}) | READY],
+            "",
+        ),
         (service(), [], "no-pods"),
         (service(), [pod(), pod("")], "unmeshed-pods"),
         (service(), [pod("x" * 1000)], "unmeshed-pods"),

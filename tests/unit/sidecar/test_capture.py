@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.grpc import Status
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
+from meshq.core.registry.capture import TABLE_PREFIX, ZONE_LABEL, CaptureTable
 from tests.support.harness import App, Harness, Pod, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, Shop, start_shop
 
@@ -172,6 +172,23 @@ async def test_client_ip_affinity_keeps_a_caller_on_one_pod(harness: Harness, mo
     pods = [await shop.start(version) for version in ("1.0.0", "1.0.0", "2.0.0", "2.0.0")]
     await shop.start_web(replace(ORDERS, has_affinity=True))
     assert sorted(await shop.count_receivers(pods)) == [0, 0, 0, 60]
+
+
+async def test_zone_preference_holds_while_an_instance_in_the_zone_has_a_free_slot(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    pods = [await shop.start(zone=zone, MESHQ_APP_CONCURRENCY="1") for zone in "ab"]
+    await shop.start_web(replace(ORDERS, prefers_same_zone=True), MESHQ_LABELS=f"{ZONE_LABEL}=b")
+    for pod in pods:
+        pod.app.respond_with(after=1)
+
+    for _ in range(10):
+        await shop.call()
+    assert [len(pod.app.requests) for pod in pods] == [0, 10]
+
+    await asyncio.gather(shop.call(), shop.call())
+    assert [len(pod.app.requests) for pod in pods] == [1, 11]
 
 
 @pytest.mark.slow
