@@ -31,7 +31,7 @@ from meshq.http.connection import (
 from meshq.http.request import CHUNKED, Limits, MalformedRequestError, describe_slow_body, parse_head
 from meshq.http.response import encode_response, rejection_response
 from meshq.http.server import Server
-from meshq.http.sockets import is_peer_closed
+from meshq.http.sockets import is_peer_closed, list_bind_addresses
 from meshq.runtime.streams import StreamAbortedError, fill_stream
 
 __all__ = ["CLIENT_NAME_KEY", "READ_ONLY_LIMITS", "AsgiServer", "Limits"]
@@ -65,7 +65,7 @@ class AsgiServer:
         """Start serving `app` on an address, in addition to any earlier ones, and return the bound port.
 
         Args:
-            host: The address to bind.
+            host: The address to bind, or `ALL_ADDRESSES`.
             port: The port to bind; 0 selects a free port.
             app: The application.
             tls: Enables HTTPS. A certificate loaded into the context later applies to new connections.
@@ -87,12 +87,14 @@ class AsgiServer:
             timeout_keep_alive=int(self._server.limits.idle_timeout) + 1,  # the sweep enforces the exact limit
         )
         config.load()
-        return await self._server.listen_with_protocol(
-            host,
-            port,
-            lambda _: _AsgiConnection(self._server, config, self._uvicorn_state),
-            None if tls is None else lambda: tls,
-        )
+        for address in list_bind_addresses(host):
+            port = await self._server.listen_with_protocol(
+                address,
+                port,
+                lambda _: _AsgiConnection(self._server, config, self._uvicorn_state),
+                None if tls is None else lambda: tls,
+            )
+        return port
 
     async def close(self, timeout: float) -> None:
         """Stop listening, wait up to `timeout` seconds for running requests, and cancel the rest. Idempotent."""

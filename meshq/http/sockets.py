@@ -1,4 +1,4 @@
-"""Socket helpers for querying a peer's state, sending immediate TCP ACKs, and closing connections.
+"""Socket helpers for listening, querying a peer's state, sending immediate TCP ACKs, and closing connections.
 
 A sidecar runs on the same host as its app and its clients, so the kernel has both ends of their connections. On Linux,
 sock_diag(7) reports the peer socket's inode, which is nonzero from `accept` until `close`. For a remote peer, on
@@ -23,6 +23,8 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any
 
+ALL_ADDRESSES = "::"
+"""The listen address for IPv4 and IPv6, as with a dual-stack socket."""
 MAX_READ_BYTES = 256 * 1024
 """The size of the largest read from a socket."""
 MAX_UNSENT_BYTES = 256 * 1024
@@ -56,6 +58,22 @@ _TCP_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """The option's number. conda-forge's Python is built with Linux headers that are too old to define it."""
+
+
+def has_ipv6_loopback() -> bool:
+    try:
+        with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as sock:
+            sock.bind(("::1", 0))
+    except OSError:
+        return False
+    return True
+
+
+def list_bind_addresses(host: str) -> tuple[str, ...]:
+    """Return the addresses to bind for a listen address. `ALL_ADDRESSES` covers each family that this host has."""
+    if host != ALL_ADDRESSES:
+        return (host,)
+    return ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
 
 
 def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:

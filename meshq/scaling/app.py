@@ -18,7 +18,7 @@ from starlette.types import ASGIApp
 from meshq import __version__, backends
 from meshq.broker.rabbitmq.management import ManagementQueueStats
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
-from meshq.core.names import OPERATOR_NAME, make_instance_id, parse_topic
+from meshq.core.names import OPERATOR_NAME, format_host_port, make_instance_id, parse_topic
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, Snapshot
 from meshq.core.scaling.deployment import ScaleTarget
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
@@ -383,10 +383,9 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
         bound_ports = await server.start(host, ports)
         https_suffix = f", HTTPS on {bound_ports.https}" if bound_ports.https else ""
         logger.info(
-            "autoscaling service for mesh %s is listening: KEDA on %s:%d, HTTP on %d%s",
+            "autoscaling service for mesh %s is listening: KEDA on %s, HTTP on %d%s",
             settings.server.mesh,
-            host,
-            bound_ports.grpc,
+            format_host_port(host, bound_ports.grpc),
             bound_ports.http,
             https_suffix,
         )

@@ -28,7 +28,7 @@ def control(
     context: typer.Context,
     port: Annotated[int, port_option()] = PORT,
     listen: Annotated[
-        str, listen_option("Address to listen on. Use 0.0.0.0 to accept connections from other machines.")
+        str, listen_option("Address to listen on. Use :: to accept IPv4 and IPv6 connections from other machines.")
     ] = "127.0.0.1",
     allow_host: Annotated[
         list[str] | None,

@@ -249,7 +249,7 @@ def _render_manifests(
 
 def webhook(
     port: Annotated[int, port_option()] = 9443,
-    listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
+    listen: Annotated[str, listen_option("Address to listen on. :: accepts IPv4 and IPv6.")] = "::",
     sidecar_image: ImageOption = None,
     sidecar_resources: Annotated[
         str | None, typer.Option(metavar="JSON", help="The `resources` field of the injected containers.")

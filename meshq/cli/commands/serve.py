@@ -161,7 +161,9 @@ def signals(
         int,
         port_option("Port of the External Metrics API. Opened only if a certificate is configured."),
     ] = HTTPS_PORT,
-    listen: Annotated[str, listen_option("Address to listen on. Use 127.0.0.1 for local access only.")] = "0.0.0.0",
+    listen: Annotated[
+        str, listen_option("Address to listen on. :: accepts IPv4 and IPv6. Use 127.0.0.1 for local access only.")
+    ] = "::",
 ) -> None:
     """Run the autoscaling service.
 
@@ -209,7 +211,7 @@ def controller(
         bool, typer.Option("--gateway", help="Provision the service `gateway` in the controller's namespace.")
     ] = False,
     port: Annotated[int, port_option("Port for /livez, /readyz and /metrics.")] = HEALTH_PORT,
-    listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
+    listen: Annotated[str, listen_option("Address to listen on. :: accepts IPv4 and IPv6.")] = "::",
 ) -> None:
     """Run the Kubernetes controller.
 
@@ -240,7 +242,7 @@ def gateway(
     config: Annotated[
         Path, typer.Option("--config", "-c", metavar="FILE", help="Configuration file with listeners and routes.")
     ] = Path("gateway.yaml"),
-    listen: Annotated[str | None, listen_option("Address to listen on, such as 127.0.0.1. Default: all.")] = None,
+    listen: Annotated[str, listen_option("Address to listen on. :: accepts IPv4 and IPv6.")] = "::",
     check: Annotated[bool, typer.Option("--check", help="Validate the file without starting anything.")] = False,
 ) -> None:
     """Run the ingress gateway.
@@ -253,8 +255,8 @@ def gateway(
     service `gateway` (MESHQ_SERVICE), and serves health checks and metrics on MESHQ_ADMIN_PORT. On SIGTERM, it finishes
     in-flight requests and exits.
     """
+    from meshq.http.sockets import list_bind_addresses
     from meshq.settings import load_settings, with_instance_defaults
-    from meshq_sidecar.api.listeners import has_ipv6_loopback
     from meshq_sidecar.runner import run
 
     with require_cli_extra("meshq gateway"):
@@ -270,9 +272,7 @@ def gateway(
         exit_with_error(EXIT_INVALID_SETTINGS, f"{config}: kubernetes: {error}")
     with exit_on_invalid_settings():
         settings = with_instance_defaults(load_settings(os.environ, service=GATEWAY_NAME, service_version=__version__))
-    all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
-    addresses = (listen,) if listen else all_addresses
-    create_gateway = partial(Gateway, loaded_config, addresses, account=service_account)
+    create_gateway = partial(Gateway, loaded_config, list_bind_addresses(listen), account=service_account)
     sys.exit(run(settings, create_gateway, "meshq gateway"))
 
 

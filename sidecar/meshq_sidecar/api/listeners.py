@@ -5,13 +5,13 @@ The app-facing ports listen on IPv4 and IPv6 loopback. The admin port listens on
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
 from meshq.core.http import HttpRequest
 from meshq.dns.resolv import Zone
+from meshq.http.sockets import ALL_ADDRESSES, has_ipv6_loopback, list_bind_addresses
 from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, NameServer
 from meshq.settings import DEFAULT_DNS_PORT, Settings
 from meshq_sidecar.api.routes import AdminApi
@@ -111,9 +111,8 @@ async def listen_for_admin(server: HttpServer, port: int, admin_api: AdminApi) -
         PortUnavailableError: The port cannot be opened.
     """
     listen = partial(server.listen, handler=admin_api.handle)
-    await listen_at(listen, "0.0.0.0", port, "MESHQ_ADMIN_PORT")
-    if has_ipv6_loopback():
-        await listen_at(listen, "::", port, "MESHQ_ADMIN_PORT")
+    for host in list_bind_addresses(ALL_ADDRESSES):
+        await listen_at(listen, host, port, "MESHQ_ADMIN_PORT")
 
 
 async def _listen_on_loopback(listen: ListenFunction, port: int, setting_name: str) -> None:
@@ -152,12 +151,3 @@ def build_zone(settings: Settings) -> Zone:
     else:
         port = settings.port
     return Zone(settings.domain, port, has_ipv6_loopback(), settings.namespace)
-
-
-def has_ipv6_loopback() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as sock:
-            sock.bind(("::1", 0))
-    except OSError:
-        return False
-    return True

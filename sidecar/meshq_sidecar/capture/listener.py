@@ -26,12 +26,12 @@ from meshq.http.connection import ClientContext, Diversion
 from meshq.http.pipe import Pipe, relay
 from meshq.http.request import RequestHead
 from meshq.http.server import Server
+from meshq.http.sockets import has_ipv6_loopback
 from meshq.http.verbatim import forward_requests, needs_own_connection, starts_with_http
 from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
-from meshq_sidecar.api.listeners import has_ipv6_loopback
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.greeting import wait_for_greeting
 from meshq_sidecar.capture.redirects import Redirects

@@ -12,10 +12,10 @@ from meshq.core.protocol.introductions import KEY_BYTES, ConnectionRequest, Invi
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service, results_routing_key
 from meshq.core.registry.peer_problems import PeerProblem
 from meshq.http.acceptor import PendingHandshakes
+from meshq.http.sockets import ALL_ADDRESSES, list_bind_addresses
 from meshq.interfaces import Delivery
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
-from meshq_sidecar.api.listeners import has_ipv6_loopback
 from meshq_sidecar.peer_to_peer import tls
 from meshq_sidecar.peer_to_peer.connection import PeerConnection
 from meshq_sidecar.peer_to_peer.session import BUSY_SECONDS, HANDSHAKE_SECONDS, Peer, Session
@@ -80,9 +80,8 @@ class PeerListener:
             raise OSError(errno.EADDRINUSE, "the app uses that port")  # it may not have bound it yet
         loop = asyncio.get_running_loop()
         create_connection = partial(PeerConnection, self._sessions.buffers, self._on_connection)
-        hosts = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
         with ExitStack() as servers:
-            for host in hosts:
+            for host in list_bind_addresses(ALL_ADDRESSES):
                 server = await loop.create_server(create_connection, host, port)
                 servers.callback(server.close)
                 port = server.sockets[0].getsockname()[1]

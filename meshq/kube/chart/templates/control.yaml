@@ -29,7 +29,7 @@ automountServiceAccountToken: false
       containers:
         - name: control
           {{- include "meshq.container" . | nindent 10 }}
-          command: [meshq, control, --listen, 0.0.0.0]
+          command: [meshq, control, --listen, "::"]
           args:
             - --allow-host=meshq-control
             - --allow-host=meshq-control.{{ .Release.Namespace }}

@@ -96,10 +96,24 @@ data:
     cluster_formation.target_cluster_size_hint = {{ .Values.rabbitmq.replicas }}
     quorum_queue.continuous_membership_reconciliation.enabled = true
     quorum_queue.continuous_membership_reconciliation.target_group_size = 3
+  # The server and the CLI tools run this script. Nodes can connect to each other over only one address family.
+  rabbitmq-env.conf: |
+    SERVER_ADDITIONAL_ERL_ARGS="{{ $erlangArgs }}"
+    case "$POD_IP" in *:*)
+      SERVER_ADDITIONAL_ERL_ARGS="{{ replace "inet_tls" "inet6_tls" $erlangArgs }}"
+      export ERL_INETRC=/etc/rabbitmq/erl_inetrc
+    esac
+    CTL_ERL_ARGS="$SERVER_ADDITIONAL_ERL_ARGS"
+    # Unlike the AMQP listener, the HTTP listeners use IPv6 only if they are told to, and fail if the host lacks it.
+    if grep -qs . /proc/net/if_inet6; then export HTTP_ADDRESS=::; else export HTTP_ADDRESS=0.0.0.0; fi
+  erl_inetrc: |
+    {inet6, true}.
   tls.conf: |
     listeners.tcp = none
     listeners.ssl.default = 5671
     management.ssl.port = 15671
+    management.ssl.ip = $(HTTP_ADDRESS)
+    prometheus.ssl.ip = $(HTTP_ADDRESS)
     prometheus.tcp.listener = none
     prometheus.ssl.port = 15691
     {{- range list "ssl_options" "management.ssl" "prometheus.ssl" }}
@@ -112,6 +126,9 @@ kind: Service
 {{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-rabbitmq}
+  {{- if semverCompare ">=1.31.0-0" .Capabilities.KubeVersion.Version }}
+  trafficDistribution: PreferClose # a node in the sidecar's zone, if there is one
+  {{- end }}
   ports:
     - {name: amqp, port: 5671, targetPort: amqp}
     - {name: management, port: 15671, targetPort: management}
@@ -166,13 +183,14 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: MEMORY_LIMIT_BYTES
               valueFrom: {resourceFieldRef: {resource: limits.memory}}
             - {name: HOME, value: /var/lib/rabbitmq}
             - {name: RABBITMQ_USE_LONGNAME, value: "true"}
             - {name: RABBITMQ_NODENAME, value: rabbit@$(POD_NAME).meshq-rabbitmq-nodes}
-            - {name: RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS, value: {{ toJson $erlangArgs }}}
-            - {name: RABBITMQ_CTL_ERL_ARGS, value: {{ toJson $erlangArgs }}}
+            - {name: RABBITMQ_CONF_ENV_FILE, value: /etc/rabbitmq/rabbitmq-env.conf}
           ports:
             - {name: amqp, containerPort: 5671}
             - {name: management, containerPort: 15671}
@@ -201,6 +219,8 @@ spec:
             - {name: data, mountPath: /var/lib/rabbitmq}
             - {name: tmp, mountPath: /tmp}
             - {name: config, mountPath: /etc/rabbitmq/rabbitmq.conf, subPath: rabbitmq.conf}
+            - {name: config, mountPath: /etc/rabbitmq/rabbitmq-env.conf, subPath: rabbitmq-env.conf}
+            - {name: config, mountPath: /etc/rabbitmq/erl_inetrc, subPath: erl_inetrc}
             - {name: config, mountPath: /etc/rabbitmq/advanced.config, subPath: advanced.config}
             - {name: config, mountPath: /etc/rabbitmq/enabled_plugins, subPath: enabled_plugins}
             - {name: config, mountPath: /etc/rabbitmq/conf.d/20-cluster.conf, subPath: cluster.conf}

@@ -31,6 +31,7 @@ async def test_only_the_admin_port_listens_on_non_loopback_addresses(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, ipv6: bool, loopback: list[str], wildcard: list[str]
 ) -> None:
     monkeypatch.setattr(listeners, "has_ipv6_loopback", lambda: ipv6)
+    monkeypatch.setattr("meshq.http.sockets.has_ipv6_loopback", lambda: ipv6)
 
     checkout = await harness.start_client("checkout", **PORTS)
 
