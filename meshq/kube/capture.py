@@ -377,9 +377,9 @@ def _has_special_routing(service: KubeObject) -> bool:
 
 
 def _lacks_zones(groups: Sequence["_Replicas"]) -> bool:
-    """Return whether there are Ready pods, and none has a zone. A pod gets its label only when it is scheduled."""
+    """Return whether a Ready pod lacks its zone. Other pods do not count, because scheduling adds the label."""
     ready_templates = [group.template for group in groups if any(pod.is_ready for pod in group.pods)]
-    return bool(ready_templates) and not any(ZONE_LABEL in dict(template.labels) for template in ready_templates)
+    return any(ZONE_LABEL not in dict(template.labels) for template in ready_templates)
 
 
 def _check_pod_port(template: Template, port_spec: KubeObject) -> str:

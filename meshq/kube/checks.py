@@ -148,7 +148,7 @@ def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
 def check_version(version: KubeResource) -> Finding:
     text = str(version.get("gitVersion"))
     major_minor = parse_major_minor(text)
-    hint = "install with `controller.admissionPolicy: false`"
+    hint = "install with `controller.admissionPolicy: false` and `rabbitmq.preferSameZone: false`"
     if major_minor < MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS:
         hint += " and `webhook.classic: true`, or use `meshq inject --classic`; Jobs cannot be injected"
         return Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint)

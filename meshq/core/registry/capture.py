@@ -31,13 +31,15 @@ OpenPorts = tuple[OpenPort, ...]
 ZONE_LABEL = "topology.kubernetes.io/zone"
 """Kubernetes 1.35 and later copy this label from a node to its pods."""
 
+SOFT_REASONS = ("unmeshed-pods", "unknown-zone")
+"""The keys of `REASONS` despite which the calls that fail closed still use the mesh."""
 REASONS = {
     "opted-out": "it, its namespace or one of its pods has meshq.io/capture: disabled, or its pods get no sidecar",
     "headless": "it has no cluster IP",
     "no-selector": "it has no selector",
     "not-tcp": "it does not use TCP",
     "special-routing": "meshq cannot honour its internalTrafficPolicy or publishNotReadyAddresses",
-    "unknown-zone": f"it prefers the caller's zone, but its pods lack the label {ZONE_LABEL}, which Kubernetes 1.35 adds",
+    "unknown-zone": f"it prefers the caller's zone, but a pod lacks the label {ZONE_LABEL}, which Kubernetes 1.35 adds",
     "no-pods": "it selects no pod that has its target port",
     "unmeshed-pods": "it selects pods without a sidecar: if they should have one, restart them",
     "several-services": "its pods belong to several mesh services: give them the same meshq.io/service annotation",
@@ -138,7 +140,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def may_use_mesh(self) -> bool:
         """Whether the mesh can carry its calls, at least to the pods that have a sidecar."""
-        return self.reason in ("", "unmeshed-pods")
+        return not self.reason or self.reason in SOFT_REASONS
 
     def format_name(self, namespace: str) -> str:
         return f"{self.name}.{namespace}:{self.port}"

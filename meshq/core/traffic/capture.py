@@ -16,7 +16,7 @@ from enum import Enum, auto
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshq.core.registry.capture import CaptureCaller, ServicePort
+from meshq.core.registry.capture import SOFT_REASONS, CaptureCaller, ServicePort
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.traffic.eligibility import get_side, order_by_weight, selects_one_side
@@ -69,13 +69,13 @@ class Destination(NamedTuple):
         They do even while some of the Service's pods lack a sidecar, so that a long-lived connection can start to use
         the mesh once all pods have one.
         """
-        return self.obstacle in ("", "unmeshed-pods") or bool(self.mesh_only)
+        return not self.obstacle or self.obstacle in SOFT_REASONS or bool(self.mesh_only)
 
 
 def describe_destination(snapshot: Snapshot, port: ServicePort, caller: CaptureCaller) -> Destination:
     mesh_only = find_mesh_only_reason(snapshot, port, caller)
     obstacle = caller.get_reason(port) or port.reason
-    if obstacle == "unmeshed-pods" and mesh_only and port.service:
+    if obstacle in SOFT_REASONS and mesh_only and port.service:
         obstacle = ""  # the pods that have a sidecar take all calls
     has_allow_list = "allow" in (find_policy_reason(snapshot, port.service), port.policy_mesh_only, port.mesh_only)
     needs_test = not (has_allow_list or port.is_strict or caller.has_opted_in)

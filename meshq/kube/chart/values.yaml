@@ -220,6 +220,9 @@ rabbitmq:
   # Deploy through the RabbitMQ Cluster Operator, which must be installed (2.12 or later). Do not change this later:
   # the queues would not be migrated.
   operator: false
+  # Connect each sidecar to a node in its own zone, if there is one. This has no effect with the operator. It needs
+  # Kubernetes 1.31; set it to false before 1.30, which rejects the Service's field.
+  preferSameZone: true
   # The server's image. The default is a version that meshq is tested with.
   image: rabbitmq:4.2.5-management
   # The size of each node's volume.

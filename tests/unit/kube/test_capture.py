@@ -472,3 +472,10 @@ def test_direct_requests_are_admitted_on_unrestricted_http_ports(
     kube_service: Object, options: Object, ports: tuple[int, ...]
 ) -> None:
     assert build(kube_service, [pod()], **options).callers[-1].direct_ports == ports
+
+
+@pytest.mark.parametrize(("metadata", "route"), [(STRICT, Policy("orders_shop")), ({}, ALLOW)], ids=["strict", "allow"])
+def test_calls_that_fail_closed_use_the_mesh_even_if_zones_are_unknown(metadata: Object, route: Policy) -> None:
+    table = build(service(metadata=metadata, trafficDistribution="PreferClose"), [pod() | READY], route=route)
+
+    assert find_obstacles(table) == {""}

@@ -243,6 +243,12 @@ def test_rabbitmq_operator_cluster_has_a_disruption_budget() -> None:
     assert {"RabbitmqCluster", "PodDisruptionBudget"} <= kinds
 
 
+def test_broker_service_prefers_the_zone_of_its_client() -> None:
+    found = parse_manifests(render_manifests("meshq"))
+    (service,) = [each for each in found if (each["kind"], each["metadata"]["name"]) == ("Service", "meshq-rabbitmq")]
+    assert service["spec"]["trafficDistribution"] == "PreferClose"
+
+
 def test_broker_is_ready_only_while_it_listens_and_has_a_majority() -> None:
     def is_ready(*sockets: str, replicas: int = 3) -> bool:
         command = ["awk", "-v", f"replicas={replicas}", "-f", str(CHART_DIR / "files/rabbitmq-ready.awk")]

@@ -126,8 +126,8 @@ kind: Service
 {{ include "meshq.metadata" $component }}
 spec:
   selector: {app.kubernetes.io/name: meshq-rabbitmq}
-  {{- if semverCompare ">=1.31.0-0" .Capabilities.KubeVersion.Version }}
-  trafficDistribution: PreferClose # a node in the sidecar's zone, if there is one
+  {{- if .Values.rabbitmq.preferSameZone }}
+  trafficDistribution: PreferClose
   {{- end }}
   ports:
     - {name: amqp, port: 5671, targetPort: amqp}
