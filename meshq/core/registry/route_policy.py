@@ -1,6 +1,7 @@
 """A service's route policy: traffic splitting, behaviour without a ready instance, and allowed callers.
 
-`route_policy_codec` derives the stored form and its validation from these types, and `meshq.core.traffic.routing` applies them.
+`route_policy_codec` derives the stored form and its validation from these types. `meshq.core.traffic.routing` applies
+policies.
 """
 
 import re
@@ -32,6 +33,7 @@ _Major = Annotated[int, Meta(ge=0, le=MAX_MAJOR_VERSION)]
 _Weight = Annotated[int, Meta(ge=0, le=MAX_TRAFFIC_WEIGHT)]
 _TimestampMs = Annotated[int, Meta(ge=0, lt=253_402_300_800_000)]  # before the year 10000
 _RetryDelay = Annotated[float, Meta(ge=0, le=MAX_CALL_DELAY_SECONDS)]
+_RetryDelays = Annotated[tuple[_RetryDelay, ...], Meta(min_length=1, max_length=MAX_RETRY_DELAYS)]
 
 
 class WhenAbsent(Enum):
@@ -98,12 +100,7 @@ class RetryPolicy(NamedTuple):
     """
 
     attempts: Annotated[int, Meta(ge=1, le=MAX_RETRY_DELAYS + 1)] = 5
-    delays: Annotated[tuple[_RetryDelay, ...], Meta(min_length=1, max_length=MAX_RETRY_DELAYS)] = (
-        1.0,
-        5.0,
-        30.0,
-        120.0,
-    )
+    delays: _RetryDelays = (1.0, 5.0, 30.0, 120.0)
 
 
 def parse_retry_policy(value: object) -> RetryPolicy:
