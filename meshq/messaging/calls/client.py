@@ -378,7 +378,8 @@ class RequestReplyClient:
         if was_sent_directly and not call.has_placeholder:
             self._sender.metrics.count(f"fast_path_fallback:{release.reason.value}")
         match release.reason:
-            case ReleaseReason.NOT_READY:
+            # An instance that has claimed a placeholder had a free slot, and may still have room for small calls.
+            case ReleaseReason.NOT_READY if not call.has_placeholder:
                 holder.on_rejected(self._clock.monotonic())
             case ReleaseReason.NO_STORE:
                 call.has_lacked_store = True
