@@ -30,7 +30,10 @@ MAX_SETUPS_PER_ITERATION = 32
 ABANDONED_AFTER_SECONDS = 0.5
 """After this wait for its setup, a connection's FIN counts as a disconnect. Ruling out a half-close costs too much."""
 MAX_ITERATION_SECONDS = 0.03
-"""A process whose event-loop iterations take longer is *behind*. A call takes several iterations."""
+"""A process whose event-loop iterations take longer is *behind*. This is a threshold, and starts no timer.
+
+A call takes about five iterations, so it then waits 0.15 s for the CPU. The value was measured with 1 s timeouts.
+"""
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
 _REQUEST_LINE_START = re.compile(rb"[A-Z]{3,7} (?:[/*]|http://)")

@@ -76,7 +76,7 @@ def describe_destination(snapshot: Snapshot, port: ServicePort, caller: CaptureC
     mesh_only = find_mesh_only_reason(snapshot, port, caller)
     obstacle = caller.get_reason(port) or port.reason
     if obstacle in SOFT_REASONS and mesh_only and port.service:
-        obstacle = ""  # the pods that have a sidecar take all calls
+        obstacle = ""  # the pods that have a sidecar take all calls, in any zone
     has_allow_list = "allow" in (find_policy_reason(snapshot, port.service), port.policy_mesh_only, port.mesh_only)
     needs_test = not (has_allow_list or port.is_strict or caller.has_opted_in)
     return Destination(port, obstacle, mesh_only, needs_test)

@@ -135,7 +135,9 @@ class Dispatcher:
 
     def may_claim(self, call: PendingCall, claim: frames.Claim) -> bool:
         if call.has_large_body and self._serves_other_major(call, claim.address.inbox):
-            return False  # the placeholder was moved from a stopped version, to whose topic the call would be sent
+            # The placeholder was moved out of a stopped version's queue. The call itself would still use that version's
+            # routing key, which this instance has not bound.
+            return False
         target = self._balancer.get(call.route.topic, claim.address.inbox)
         now = self._clock.monotonic()
         return self._balancer.may_claim(target, call.route.topic, call.restriction, now, now - call.started_at)

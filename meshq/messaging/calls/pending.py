@@ -98,7 +98,7 @@ class PendingCall(AwaitedCall, kw_only=True):
     restriction: Restriction
     is_idempotent: bool
     has_large_body: bool
-    """Whether the call's copies are *placeholders*, which lack the body and so must never be granted."""
+    """Whether the body has `LARGE_BODY_BYTES` or more. Its queued copies then lack it, and must never be granted."""
     is_open_ended: bool
     """Whether the call's stream is exempt from the default idle timeout, as that of a gRPC call is."""
     limits_only_waiting: bool
@@ -137,7 +137,7 @@ class PendingCall(AwaitedCall, kw_only=True):
 
     @property
     def has_placeholder(self) -> bool:
-        """Whether the call has waited in its queue as a placeholder. Sending it directly is then not the fast path."""
+        """Whether the call was queued without its body. Sending it directly then does not count as the fast path."""
         return self.has_large_body and self.is_queued
 
     @property
