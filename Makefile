@@ -117,7 +117,7 @@ test-all-apps: try-llama
 	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/e2e/apps)
 
 test-all-capture: try-seaweedfs
-	@$(prepare) etcd etcdctl rclone
+	@$(prepare) etcd etcdctl rclone clang bpftool libbpf-dev
 	@$(call run-suite,tests/capture)
 
 test-all-faults:

@@ -90,6 +90,7 @@ nav:
   - Operate:
       - Operate meshq: operate/index.md
       - Installation options: operate/deploy.md
+      - Platforms and network plugins: operate/platforms.md
       - RabbitMQ and Redis: operate/rabbitmq-and-redis.md
       - Object store for large messages: operate/object-store.md
       - Access, credentials and certificates: operate/access.md

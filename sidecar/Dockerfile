@@ -54,11 +54,19 @@ ENV PATH=/opt/meshq/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 USER 65532:65532
 
 
+FROM ${PYTHON} AS ebpf
+WORKDIR /src
+RUN apt-get update && apt-get install -y --no-install-recommends clang libbpf-dev linux-libc-dev && rm -rf /var/lib/apt/lists/*
+COPY sidecar/compile-bpf sidecar/capture.bpf.c ./
+RUN ./compile-bpf capture.bpf.c capture.bpf.o
+
+
 FROM installed AS meshq
-# The CNI plugin needs busybox on the node, and its installer needs jq.
+# The CNI plugin needs busybox on the node, and its installer needs jq. The eBPF agent needs libbpf.
 USER 0
-RUN apt-get update && apt-get install -y --no-install-recommends busybox-static jq && rm -rf /var/lib/apt/lists/* /var/log/* /var/cache/*
+RUN apt-get update && apt-get install -y --no-install-recommends busybox-static jq libbpf1 && rm -rf /var/lib/apt/lists/* /var/log/* /var/cache/*
 COPY sidecar/cni /usr/share/meshq/cni
+COPY --from=ebpf /src/capture.bpf.o /usr/share/meshq/
 USER 65532:65532
 ENTRYPOINT ["meshq"]
 

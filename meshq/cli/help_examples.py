@@ -70,6 +70,7 @@ EXAMPLES = {
     "webhook": ("webhook",),
     "uninstall-hook": ("uninstall-hook",),
     "generate-secrets": ("generate-secrets meshq-tokens",),
+    "ebpf-agent": ("ebpf-agent $POD_UID",),
     "controller": ("controller --default-access deny",),
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
@@ -82,7 +83,7 @@ SECTIONS = {
     "Manage jobs and events": ("jobs", "dead", "subscriptions"),
     "Operate services": ("route", "scale", "pause", "resume", "drain", "retire", "gc"),
     "Deploy": ("install", "uninstall", "inject", "uninject", "policy", "migrate", "generate-secrets", "uninstall-hook"),
-    "Run a server": ("sidecar", "gateway", "control", "signals", "controller", "webhook"),
+    "Run a server": ("sidecar", "gateway", "control", "signals", "controller", "webhook", "ebpf-agent"),
 }
 """The headings of `meshq --help`, each with its commands."""
 

@@ -123,9 +123,11 @@ def count_unread_bytes(sock: Any) -> int:
 def _is_peer_local(sock: Any) -> bool:
     local_address = sock.getsockname()[0]
     peer_address = sock.getpeername()[0]
-    if peer_address in (local_address, "::1") or peer_address.startswith("127."):
-        return True
-    return get_original_destination(sock) is not None
+    return peer_address == local_address or _is_loopback(peer_address) or _is_loopback(local_address)
+
+
+def _is_loopback(address: str) -> bool:
+    return address == "::1" or address.startswith("127.")
 
 
 def get_original_destination(sock: Any) -> tuple[str, int] | None:

@@ -4,6 +4,8 @@ The sidecars are real processes without capabilities, with the environment that 
 rules. `Cluster` stands in for the kubelet, and publishes the capture table as the controller does. The servers have a
 scaling policy, so their sidecars admit the requests of `ingress_client`. `plain_client` uses their admin ports, as a
 monitoring host does. It therefore meets no sidecar at all, and is the control.
+
+Each comparison runs on a node with kube-proxy's translation, and on one with a socket-level load balancer and eBPF capture.
 """
 
 import asyncio
@@ -11,7 +13,6 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -23,14 +24,15 @@ from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import Policy
 from meshq.core.scaling.model import ScalingPolicies
 from meshq.http.sockets import SIDECAR_PRIORITY
+from meshq.interfaces.registry import BROADCAST_START, BroadcastChannel
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
 from meshq.runtime.clock import SystemClock
 from meshq.settings.model import DEFAULT_ADMIN_PORT
-from tests.capture.network import NODE_IP, TIMEOUT_SECONDS, Host, Node
+from tests.capture.network import TIMEOUT_SECONDS, Host, Node, format_host
 from tests.support import ROOT
-from tests.support.servers.processes import wait_for
+from tests.support.servers.processes import ServerProcess, wait_for
 
 MESH = "capture"
 NAMESPACE = "shop"
@@ -40,10 +42,10 @@ REGISTRY_PORT = 6379
 CLOSED_PORT = 1
 DELIVERED_METRIC = "meshq_inbound_requests_total"
 PASSTHROUGH_COUNTER_RULES = f"""
-    add table ip test
-    add counter ip test passthrough
-    add chain ip test output {{ type filter hook output priority filter; }}
-    add rule ip test output oif != lo meta priority 0:{SIDECAR_PRIORITY} tcp flags psh counter name passthrough
+    add table inet test
+    add counter inet test passthrough
+    add chain inet test output {{ type filter hook output priority filter; }}
+    add rule inet test output oif != lo meta priority 0:{SIDECAR_PRIORITY} tcp flags psh counter name passthrough
 """
 WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
 
@@ -61,6 +63,8 @@ class Response(NamedTuple):
 
 class Pod(Host):
     """A host whose folder contains ca.crt and, if it has a Service, tls.crt and tls.key for the cluster IP."""
+
+    sidecar: ServerProcess
 
     @property
     def name(self) -> str:
@@ -82,7 +86,7 @@ class Pod(Host):
 
     def count_passthrough_packets(self) -> int:
         """Return how many data packets the sidecar has sent to original destinations, as the kernel counts them."""
-        listing = json.loads(self.run("nft", "--json", "list counter ip test passthrough"))
+        listing = json.loads(self.run("nft", "--json", "list counter inet test passthrough"))
         return listing["nftables"][-1]["counter"]["packets"]
 
     def count_deliveries(self) -> float:
@@ -110,7 +114,7 @@ class Service(NamedTuple):
             scenario: Calls this Service from the given pod.
             uses_mesh: Whether the mesh must carry all its requests. Otherwise some must pass through.
         """
-        self.cluster.plain_client.curl(f"http://{self.pod.ip}:{DEFAULT_ADMIN_PORT}/livez")
+        self.cluster.plain_client.curl(f"http://{format_host(self.pod.ip)}:{DEFAULT_ADMIN_PORT}/livez")
         expected = scenario(self.cluster.plain_client)
         delivered = self.pod.count_deliveries()
         assert scenario(self.cluster.ingress_client) == expected
@@ -135,49 +139,49 @@ class Service(NamedTuple):
 class Cluster:
     """One node with the four client pods. Closing `stack` stops everything."""
 
-    def __init__(self, stack: ExitStack, folder: Path, broker_url: str, registry_url: str) -> None:
+    def __init__(self, stack: ExitStack, node: Node, broker_url: str, registry_url: str) -> None:
         self._stack = stack
-        self._folder = folder
+        self.node = node
         self._broker_url = broker_url
         self._registry_url = registry_url
         self._authority = trustme.CA()
         self._pod_count = 0
         self._pod_objects: list[dict[str, Any]] = []
         self._service_objects: list[dict[str, Any]] = []
-        self._node = stack.enter_context(Node(folder / "node"))
-        self._node.expose(BROKER_PORT, _get_address(broker_url))
-        self._node.expose(REGISTRY_PORT, _get_address(registry_url))
+        node.expose(BROKER_PORT, _get_address(broker_url))
+        node.expose(REGISTRY_PORT, _get_address(registry_url))
         self.plain_client = self._add_pod("plain")
         self.ingress_client = self._add_pod("ingress")
-        self.meshed_client = self._add_pod("meshed")
+        self.meshed_client = self.start_client("meshed")
         self.brokerless_client = self._add_pod("brokerless")
-        self._start_sidecar(self.meshed_client, BROKER_PORT)
         self._start_sidecar(self.brokerless_client, CLOSED_PORT)
-        wait_for(lambda: asyncio.run(self._publish_table(self.meshed_client)), TIMEOUT_SECONDS, "the client is ready")
+
+    def start_client(self, name: str) -> Pod:
+        """Start a meshed pod without a Service, and wait until its app would be allowed to start."""
+        pod = self._add_pod(name)
+        self._start_sidecar(pod, BROKER_PORT)
+        wait_for(lambda: asyncio.run(self._publish_table(pod)), TIMEOUT_SECONDS, f"{name} is ready")
+        url = f"http://127.0.0.1:{DEFAULT_ADMIN_PORT}/startupz"
+        wait_for(lambda: pod.curl(url).status == 200, TIMEOUT_SECONDS, f"the startup probe of {name}")
+        return pod
 
     def deploy(
-        self, name: str, ports: Mapping[str, int], start_app: Callable[[Pod], object], *, is_scaled: bool = True
+        self,
+        name: str,
+        ports: Mapping[str, int],
+        start_app: Callable[[Pod], object],
+        *,
+        is_scaled: bool = True,
+        is_strict: bool = False,
     ) -> Service:
         """Create a Service with these named ports and its pod, and wait until the clients capture all of them."""
-        cluster_ip = f"10.96.0.{len(self._service_objects) + 1}"
+        cluster_ip = f"{self.node.addresses.service_prefix}{len(self._service_objects) + 1}"
         entries = [{"name": port_name, "port": port} for port_name, port in ports.items()]
         spec = {"clusterIP": cluster_ip, "selector": {"app": name}, "ports": entries}
-        metadata = {"name": name, "namespace": NAMESPACE}
+        labels = {"meshq.io/capture": "strict"} if is_strict else {}
+        metadata = {"name": name, "namespace": NAMESPACE, "labels": labels}
         self._service_objects.append({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
-
-        pod = self._add_pod(name)
-        certificate = self._authority.issue_cert(cluster_ip, pod.ip)
-        certificate.cert_chain_pems[0].write_to_path(pod.folder / "tls.crt")
-        certificate.private_key_pem.write_to_path(pod.folder / "tls.key")
-        self._node.add_cluster_ip(cluster_ip, pod)
-        self._start_sidecar(pod, BROKER_PORT)
-        start_app(pod)
-
-        wait_for(
-            lambda: asyncio.run(self._publish_table(pod, is_scaled=is_scaled)),
-            TIMEOUT_SECONDS,
-            f"{pod.folder} is ready",
-        )
+        pod = self.start_pod(name, cluster_ip, start_app, is_scaled=is_scaled)
         for port in ports.values():
             pod.wait_for_port(port)
             if is_scaled:
@@ -186,10 +190,45 @@ class Cluster:
                 client.wait_for_redirect(cluster_ip, port)
         return Service(self, cluster_ip, pod, admits_direct_requests=is_scaled)
 
+    def start_pod(self, name: str, cluster_ip: str, start_app: Callable[[Pod], object], *, is_scaled: bool) -> Pod:
+        """Start the only pod of a Service, and wait until it is Ready."""
+        pod = self._add_pod(name)
+        certificate = self._authority.issue_cert(cluster_ip, pod.ip)
+        certificate.cert_chain_pems[0].write_to_path(pod.folder / "tls.crt")
+        certificate.private_key_pem.write_to_path(pod.folder / "tls.key")
+        self._start_sidecar(pod, BROKER_PORT)
+        start_app(pod)
+
+        wait_for(
+            lambda: asyncio.run(self._publish_table(pod, is_scaled=is_scaled)),
+            TIMEOUT_SECONDS,
+            f"{pod.folder} is ready",
+        )
+        self.node.set_backend(cluster_ip, pod)
+        return pod
+
+    def scale_to_zero(self, service: Service) -> None:
+        service.pod.sidecar.stop()
+        self.node.set_backend(service.ip, None)
+        self._pod_objects = [pod for pod in self._pod_objects if pod["metadata"]["name"] != service.pod.name]
+        assert asyncio.run(self._publish_table(self.meshed_client))
+
+    async def read_activations(self) -> list[str]:
+        """Return the topics that sidecars have asked the autoscaler to wake."""
+        registry = create_registry(self._registry_url, MESH, SystemClock())
+        try:
+            _, topics = await registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, BROADCAST_START, timeout=1)
+            return list(topics)
+        finally:
+            await registry.close()
+
     def _add_pod(self, name: str) -> Pod:
         self._pod_count += 1
-        pod = self._stack.enter_context(Pod(f"10.244.1.{self._pod_count}", self._folder / name))
-        self._node.attach(pod)
+        ip = f"{self.node.addresses.pod_prefix}{self._pod_count}"
+        parent_folder = self.node.folder / f"pod{self._pod_count}"
+        parent_folder.mkdir()
+        pod = self._stack.enter_context(Pod(ip, parent_folder / name, self.node.create_container_cgroup()))
+        self.node.attach(pod)
         self._authority.cert_pem.write_to_path(pod.folder / "ca.crt")
         return pod
 
@@ -211,16 +250,18 @@ class Cluster:
         self._pod_objects.append(pod_object)
         labels = pod_object["metadata"]["labels"]
         (pod.folder / "labels").write_text("\n".join(f'{key}="{value}"' for key, value in labels.items()))
-        env = _resolve_sidecar_environment(pod, pod_object)
+        env = _resolve_sidecar_environment(pod, pod_object, self.node.ip)
         del env["MESHQ_CONFIG"]  # the mounted Secret, which the following settings replace
         env["MESHQ_MESH"] = MESH
-        env["MESHQ_BROKER_URL"] = _point_at_node(self._broker_url, broker_port)
-        env["MESHQ_REGISTRY_URL"] = _point_at_node(self._registry_url, REGISTRY_PORT)
+        env["MESHQ_BROKER_URL"] = _point_at(self._broker_url, self.node.ip, broker_port)
+        env["MESHQ_REGISTRY_URL"] = _point_at(self._registry_url, self.node.ip, REGISTRY_PORT)
         env["MESHQ_LABELS"] = str(pod.folder / "labels")
         env["XDG_CACHE_HOME"] = str(pod.folder)
         pod.run("nft", "--file", str(ROOT / "sidecar" / "capture.nft"))
         pod.run("nft", "--file", "-", stdin=PASSTHROUGH_COUNTER_RULES)
-        pod.start(*WITHOUT_CAPABILITIES, sys.executable, "-m", "meshq_sidecar", log="sidecar.log", env=env)
+        pod.sidecar = pod.start(
+            *WITHOUT_CAPABILITIES, sys.executable, "-m", "meshq_sidecar", log="sidecar.log", env=env
+        )
 
     async def _publish_table(self, new_pod: Pod, *, is_scaled: bool = False) -> bool:
         """Publish the capture table if the pod's sidecar has registered as ready, and return whether it has."""
@@ -243,12 +284,12 @@ class Cluster:
             await registry.close()
 
 
-def _resolve_sidecar_environment(pod: Pod, pod_object: dict[str, Any]) -> dict[str, str]:
+def _resolve_sidecar_environment(pod: Pod, pod_object: dict[str, Any], node_ip: str) -> dict[str, str]:
     """Return the sidecar's environment, with the values of the Downward API."""
     fields = {
         "metadata.name": pod.name,
         "metadata.namespace": NAMESPACE,
-        "status.hostIP": NODE_IP,
+        "status.hostIP": node_ip,
         "status.podIP": pod.ip,
         "status.podIPs": pod.ip,
     }
@@ -265,7 +306,7 @@ def _get_address(url: str) -> tuple[str, int]:
     return parts.hostname, parts.port
 
 
-def _point_at_node(url: str, port: int) -> str:
+def _point_at(url: str, ip: str, port: int) -> str:
     parts = urlsplit(url)
     credentials, separator, _ = parts.netloc.rpartition("@")
-    return parts._replace(netloc=f"{credentials}{separator}{NODE_IP}:{port}").geturl()
+    return parts._replace(netloc=f"{credentials}{separator}{format_host(ip)}:{port}").geturl()

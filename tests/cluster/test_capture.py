@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from ipaddress import ip_address
 from pathlib import Path
 from threading import Event
 
@@ -18,6 +19,7 @@ from tests.cluster.commands import (
     apply,
     delete,
     find,
+    get_name,
     kubectl,
     list_pods,
     make_object,
@@ -300,6 +302,48 @@ def test_podinfo_survives_the_loss_of_its_back_end_only_with_the_label(staging: 
     response = outside.send(f"http://frontend.{STAGING}/echo", method="POST", body="hello")
     report(f"the call that woke the back end took {response.seconds:.1f} s")
     assert is_echo(response), response
+
+
+def test_ebpf_agent_restarts_without_failing_a_call_and_detaches_when_it_is_deleted(
+    undo: ExitStack, report: Report
+) -> None:
+    def is_redirected_by_ebpf() -> bool:
+        """Only the eBPF programs give the app's socket a loopback address."""
+        code = "import socket; print(socket.create_connection(('orders', 80)).getsockname()[0])"
+        address = kubectl("exec", "-n", SHOP, "deployment/shop", "--container=app", "--", "python", "-c", code)
+        return ip_address(address.strip()).is_loopback
+
+    def wait_for_agents() -> None:
+        kubectl("rollout", "status", "-n", MESHQ, "daemonset/meshq-ebpf", "--timeout=300s")
+
+    def read_agent_logs() -> str:
+        return kubectl("logs", "-n", MESHQ, "--selector=app.kubernetes.io/name=meshq-ebpf")
+
+    lift_pod_security(MESHQ)
+    manifests = meshq("install", "--profile=dev", *installations.get_chart_options({"capture.ebpf": "true"}))
+    objects = [item for item in yaml.safe_load_all(manifests) if item and get_name(item) == "meshq-ebpf"]
+    wait_for_capture()
+    load = Load(url="http://orders", kinds=("GET", "POST"))
+    undo.callback(load.stop)
+
+    add(undo, *objects)
+    wait_for_agents()
+    wait_for(is_redirected_by_ebpf, "the running pod to use the programs")
+
+    kubectl("rollout", "restart", "-n", MESHQ, "daemonset/meshq-ebpf")
+    kubectl("rollout", "restart", "-n", SHOP, "deployment/orders")
+    wait_for_agents()
+    assert is_redirected_by_ebpf()
+    assert is_meshed(shop.send(URL))
+    wait_for_rollouts(SHOP)
+    kubectl("delete", "pods", "-n", SHOP, "--selector=app=orders", "--wait=false")
+    wait_for(read_agent_logs, "the cleanup of ended pods", lambda logs: "ended pods" in logs)
+
+    delete(*objects)  # the service account goes first, so the agents can no longer ask the API
+    wait_until_empty(lambda: list_pods(MESHQ, "app.kubernetes.io/name=meshq-ebpf"), "the agents to stop")
+    assert not is_redirected_by_ebpf()
+    assert is_meshed(shop.send(URL))
+    load.assert_no_failures(report)
 
 
 def test_restricted_namespace_is_captured_only_with_the_cni_plugin(staging: None) -> None:

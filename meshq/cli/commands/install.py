@@ -134,7 +134,8 @@ def _outlives_release(resource: dict[str, Any]) -> bool:
 
 def _get_deletion_order(resource: dict[str, Any]) -> int:
     # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
-    if resource["kind"] == "APIService":
+    # The eBPF agent needs its permissions to see that its DaemonSet is deleted.
+    if resource["kind"] in ("APIService", "DaemonSet"):
         return 0
     # Cluster-scoped resources come next: without its server, a webhook would block the creation of pods.
     if "namespace" not in resource["metadata"]:
@@ -214,6 +215,26 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET"
         exit_with_error(EXIT_FAILURE, f"cannot generate the Secrets: {error}")
     for name in names:
         typer.echo(f"Secret {name} {'created' if name in created_names else 'already exists'}")
+
+
+def ebpf_agent(pod_uid: Annotated[str, typer.Argument(metavar="POD_UID")]) -> None:
+    """Attach the eBPF capture programs to this node's pods. The chart runs this in a DaemonSet."""
+    import asyncio
+
+    from meshq.kube.ebpf import agent
+    from meshq.kube.ebpf.programs import UnsuitableNodeError
+    from meshq.kube.errors import KubernetesApiError
+    from meshq.runtime.logs import configure_logging
+
+    configure_logging(level="info", log_format="")
+    try:
+        asyncio.run(agent.run(pod_uid))
+    except (UnsuitableNodeError, KubernetesApiError) as error:
+        exit_with_error(
+            EXIT_FAILURE,
+            f"cannot capture with eBPF: {error}",
+            "or set capture.ebpf=false, and turn off the network plugin's socket-level load balancing for pods",
+        )
 
 
 def render_objects(

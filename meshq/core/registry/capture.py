@@ -55,7 +55,11 @@ REASONS = {
     "too-large": "its namespace or its pods' labels exceed meshq's size limits",
     "egress-policy": "an egress NetworkPolicy restricts it: to capture anyway, annotate it meshq.io/capture: enabled",
     "no-rules": "a pod has no capture rules: see its meshq.io/warnings annotation and the log of meshq-init",
-    "bypassed": "a socket-level load balancer bypasses the capture rules: with Cilium, set socketLB.hostNamespaceOnly=true",
+    "bypassed": "a socket-level load balancer bypasses the capture rules: install meshq with capture.ebpf=true, or set "
+    "Cilium's socketLB.hostNamespaceOnly=true or Calico's bpfConnectTimeLoadBalancing=Disabled. With "
+    "capture.ebpf, see the log of meshq-ebpf",
+    "ebpf-full": "the eBPF programs have no room for a pod's Service ports: check that meshq-ebpf runs on its node, and "
+    "opt Services out if there are more than 8,192 ports",
     "early-connections": "a pod has connections that it opened before they could be captured: restart it",
     "unknown-cluster": "a pod's Secret does not name its cluster, and the mesh has others: annotate it meshq.io/cluster",
 }

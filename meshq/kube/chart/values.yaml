@@ -140,6 +140,9 @@ capture:
   cniBinDir: /opt/cni/bin
   # The nodes' directory of CNI configuration, for `mode: cni`.
   cniConfDir: /etc/cni/net.d
+  # Also capture with eBPF programs, which the DaemonSet `meshq-ebpf` attaches on every node. Use it if the network
+  # plugin translates cluster IPs inside connect(), as Cilium and Calico's eBPF data plane can (docs/operate/platforms.md).
+  ebpf: false
 
 # `meshq gateway`: the ingress gateway (docs/mesh/gateway.md). The controller creates its users and Secret,
 # unless `meshq policy` already manages the service `gateway.meshq`.

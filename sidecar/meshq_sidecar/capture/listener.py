@@ -1,7 +1,7 @@
 """Accepts captured connections, and relays those that the mesh cannot carry.
 
-A *captured* connection is one that the app opened to a Kubernetes Service, and that the pod's nftables rules redirected
-to the sidecar. The controller's *capture table* lists the Service ports for which that happens. There are three cases:
+A *captured* connection is one that the app opened to a Kubernetes Service, and that the kernel redirected to the
+sidecar. The controller's *capture table* lists the Service ports for which that happens. There are three cases:
 
 - HTTP is *served*: `CapturedRequests` chooses a path for each request.
 - An HTTP request that needs a connection of its own, or that the sidecar has no memory to keep, is *forwarded*
@@ -32,7 +32,7 @@ from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
-from meshq_sidecar.capture import rules
+from meshq_sidecar.capture import ebpf, rules
 from meshq_sidecar.capture.greeting import wait_for_greeting
 from meshq_sidecar.capture.redirects import Redirects
 from meshq_sidecar.capture.requests import CapturedRequests
@@ -97,7 +97,7 @@ class Capture:
         """Return why the app must not start yet, or "". A connection that it opened now would escape capture."""
         table_row = self._watcher.snapshot.get_capture_caller(self._settings.service)
         is_strict = self._settings.capture == "strict" or (table_row is not None and table_row.is_strict)
-        if is_strict and self.problem in ("no-rules", "bypassed"):
+        if is_strict and self.problem in ("no-rules", "bypassed", "ebpf-full"):
             return f"meshq.io/capture is strict, but {REASONS[self.problem]}"
         if is_strict and table_row is None:
             return "meshq.io/capture is strict, but there is no capture table yet: check the controller and Redis"
@@ -116,7 +116,8 @@ class Capture:
         await self._tasks.close()
 
     def _accept(self, client: Pipe) -> None:
-        endpoint = rules.get_original_destination(client.transport.get_extra_info("socket"))
+        sock = client.transport.get_extra_info("socket")
+        endpoint = rules.get_original_destination(sock) or ebpf.get_original_destination(sock)
         self._start_connection_task(client, self._serve(client, endpoint))
 
     def _start_connection_task(self, client: Pipe, coroutine: Coroutine[Any, Any, None]) -> None:

@@ -2,7 +2,7 @@
 
 The *rules* are the pod's nftables rules, which redirect a set of destinations to the sidecar (see `rules`). The
 *capture tables* in the registry snapshot list the Service ports that belong in that set. A destination is *released* if
-no table lists it any more.
+no table lists it any more. If the node has the eBPF programs (see `ebpf`), they get the same destinations.
 
 A connection escapes if it was opened before its destination was added, or if the cluster's load balancer rewrites the
 destination before the rules see it. `problem` reports both.
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from meshq.core.registry.capture import REASONS, CaptureCaller, Endpoint, ServicePort, get_cluster_prefix
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.traffic.capture import Destination, describe_destination
-from meshq_sidecar.capture import rules
+from meshq_sidecar.capture import ebpf, rules
 
 logger = logging.getLogger(__name__)
 
@@ -46,14 +46,16 @@ class Redirects:
         self._is_strict = is_strict
         self._has_snapshot = False
         self._destinations: dict[Endpoint, Destination] = {}
+        self._wanted_endpoints: set[Endpoint] = set()
         self._endpoints_in_rules: dict[Endpoint, bytes] = {}
-        """Each has the command that added it."""
+        """The wanted endpoints that the rules have acknowledged, each with the command that added it."""
         self._first_redirect_event = asyncio.Event()
         self._early_connections: set[rules.TcpSocket] = set()
         """The connections that were already open when their destination was added."""
         self._probe: _Probe | None = None
         self._is_bypassed: bool | None = None
         """None until the first test has ended."""
+        self._rejected_by_ebpf: set[Endpoint] = set()
         self._is_cluster_unknown = False
         self._is_closed = False
 
@@ -63,7 +65,7 @@ class Redirects:
         if self._is_cluster_unknown:
             return "unknown-cluster"
         if self._is_bypassed:
-            return "bypassed"
+            return "ebpf-full" if self._rejected_by_ebpf else "bypassed"
         return "early-connections" if self._early_connections else ""
 
     @property
@@ -91,10 +93,10 @@ class Redirects:
         """Note the arrival of a redirected connection, and stop redirecting its destination if that is obsolete."""
         if self._probe is not None and endpoint == self._probe.endpoint:
             self._probe.arrival_event.set()
-        if endpoint not in self._endpoints_in_rules and not self.get_destination(endpoint).is_redirected:
+        if endpoint not in self._wanted_endpoints and not self.get_destination(endpoint).is_redirected:
             # An earlier sidecar process added this destination. The set cannot be listed, so only a connection reveals
             # such an entry.
-            rules.send_to_rules(rules.REMOVE, endpoint)
+            _remove(endpoint)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._has_snapshot = snapshot is not EMPTY_SNAPSHOT
@@ -113,33 +115,48 @@ class Redirects:
         """Let an app that outlives the sidecar connect directly, except to the destinations that require the mesh."""
         self._is_closed = True
         self._update_rules(
-            {endpoint for endpoint in self._endpoints_in_rules if self.get_destination(endpoint).mesh_only}
+            {endpoint for endpoint in self._wanted_endpoints if self.get_destination(endpoint).mesh_only}
         )
 
     async def run_checks(self) -> None:
         await self._first_redirect_event.wait()
         while True:
+            if ebpf.are_attached():  # they may have been attached after the destinations were added
+                for endpoint in self._wanted_endpoints:
+                    self._add_to_ebpf(endpoint)
             if self._endpoints_in_rules:
-                await self._check_bypass(min(self._endpoints_in_rules))
+                await self._check_bypass(min(self._rejected_by_ebpf or self._endpoints_in_rules))
             if self._early_connections:
-                self._early_connections &= _list_connections(set(self._endpoints_in_rules))
+                self._early_connections &= _list_connections(self._wanted_endpoints)
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     def _update_rules(self, endpoints: set[Endpoint]) -> None:
-        previous = set(self._endpoints_in_rules)
-        for endpoint in previous - endpoints:
-            rules.send_to_rules(rules.REMOVE, endpoint)
-            del self._endpoints_in_rules[endpoint]
-        if missing := endpoints - previous:
+        for endpoint in self._wanted_endpoints - endpoints:
+            _remove(endpoint)
+            self._endpoints_in_rules.pop(endpoint, None)
+            self._rejected_by_ebpf.discard(endpoint)
+        if missing := endpoints - self._wanted_endpoints:
             self._early_connections |= _list_connections(missing)
         for endpoint in endpoints:
             command = rules.ADD_CLOSED if self.get_destination(endpoint).mesh_only else rules.ADD
-            # A destination cannot be added if the pod has no route to it. The next snapshot tries again.
-            if self._endpoints_in_rules.get(endpoint) != command and rules.send_to_rules(command, endpoint):
+            if self._endpoints_in_rules.get(endpoint) == command:
+                continue
+            self._add_to_ebpf(endpoint)
+            # The rules miss a command if the pod has no route to the destination, or if a load balancer rejects the
+            # datagram. The next snapshot tries again.
+            if rules.send_to_rules(command, endpoint):
                 self._endpoints_in_rules[endpoint] = command
-        if self._endpoints_in_rules.keys() != previous:
-            logger.info("capturing the calls to %d Service ports", len(self._endpoints_in_rules))
+        if endpoints != self._wanted_endpoints:
+            logger.info("capturing the calls to %d Service ports", len(endpoints))
             self._first_redirect_event.set()
+        self._wanted_endpoints = endpoints
+
+    def _add_to_ebpf(self, endpoint: Endpoint) -> None:
+        command = ebpf.Command.ADD_CLOSED if self.get_destination(endpoint).mesh_only else ebpf.Command.ADD
+        if ebpf.send_command(command, endpoint) is ebpf.Reply.FULL:
+            self._rejected_by_ebpf.add(endpoint)
+        else:
+            self._rejected_by_ebpf.discard(endpoint)
 
     async def _check_bypass(self, endpoint: Endpoint) -> None:
         """Connect to a redirected destination, and record whether the connection arrives at the sidecar.
@@ -154,8 +171,13 @@ class Redirects:
                 with closing(transport):
                     await arrival_event.wait()
         if not (arrival_event.is_set() or self._is_bypassed):
-            logger.warning("%s", REASONS["bypassed"])
+            logger.warning("%s", REASONS["ebpf-full" if self._rejected_by_ebpf else "bypassed"])
         self._is_bypassed = not arrival_event.is_set()
+
+
+def _remove(endpoint: Endpoint) -> None:
+    rules.send_to_rules(rules.REMOVE, endpoint)
+    ebpf.send_command(ebpf.Command.REMOVE, endpoint)
 
 
 def _list_connections(endpoints: set[Endpoint]) -> set[rules.TcpSocket]:

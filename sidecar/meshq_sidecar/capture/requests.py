@@ -1,6 +1,6 @@
 """Sends each captured request through the mesh, or else to its original destination.
 
-A *captured* request is one that the app sent to a Kubernetes Service, and that nftables redirected to the sidecar.
+A *captured* request is one that the app sent to a Kubernetes Service, and that the kernel redirected to the sidecar.
 `choose_path` decides whether it uses the mesh, *passes through* to the Service's own address, waits or fails. Two
 fields of its `Destination` restrict the choice: an `obstacle` rules out the mesh, and `mesh_only` rules out passing
 through. A call in the mesh starts only once `Reachability` has shown that the network would carry it.

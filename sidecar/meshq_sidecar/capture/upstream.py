@@ -1,6 +1,6 @@
 """Passes the requests of one captured connection through to its original destination.
 
-A *captured* connection is one that the app opened to a Kubernetes Service, and that nftables redirected to the sidecar.
+A *captured* connection is one that the app opened to a Kubernetes Service, and that was redirected to the sidecar.
 """
 
 import asyncio

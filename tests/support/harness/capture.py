@@ -18,7 +18,7 @@ from meshq.core.registry.capture import (
     ServicePort,
 )
 from meshq.core.traffic.capture import find_policy_reason
-from meshq_sidecar.capture import rules
+from meshq_sidecar.capture import ebpf, rules
 from tests.support.harness import App, Harness, Pod
 from tests.support.harness.http import Response, fetch
 
@@ -71,6 +71,7 @@ class CaptureRules:
 
         monkeypatch.setattr(loop, "create_connection", redirect)
         monkeypatch.setattr(rules, "send_to_rules", self._send_to_rules)
+        monkeypatch.setattr(ebpf, "send_command", lambda *_: None)
         monkeypatch.setattr(rules, "get_original_destination", lambda _: destinations.popleft())
         monkeypatch.setattr(rules, "read_original_destination", lambda _: destinations.popleft())
         monkeypatch.setattr(

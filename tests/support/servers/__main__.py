@@ -1,8 +1,8 @@
 """Prepare this machine for the tests: `python -m tests.support.servers [REQUIREMENT ...]`.
 
-A requirement is `servers` (RabbitMQ and Redis), `libfaketime` or the name of a program. As root on Debian, missing ones
-are installed. For other users only missing servers are an error: a test that lacks a program is skipped.
-With `optional-servers`, so is a test that lacks a server.
+A requirement is `servers` (RabbitMQ and Redis), `libfaketime`, `libbpf-dev` or the name of a program. As root on Debian,
+missing ones are installed. For other users only missing servers are an error: a test that lacks a program is
+skipped. With `optional-servers`, so is a test that lacks a server.
 """
 
 import os
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.servers import docker, faketime, find, rabbitmq, redis
 from tests.support.servers.processes import ServerUnavailableError
-from tests.support.servers.requirements import DEBIAN_PACKAGES
+from tests.support.servers.requirements import DEBIAN_PACKAGES, LIBBPF_HEADER
 
 SERVERS = (
     ("RabbitMQ", find.RABBITMQ_URL_VARIABLE, docker.RABBITMQ_IMAGE, "rabbitmq-server", rabbitmq.find_installed),
@@ -42,6 +42,8 @@ def main(requirements: list[str]) -> int:
 
 
 def _is_installed(name: str) -> bool:
+    if name == "libbpf-dev":
+        return LIBBPF_HEADER.exists()
     return bool(faketime.find_library() if name == "libfaketime" else shutil.which(name))
 
 

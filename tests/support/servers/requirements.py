@@ -7,11 +7,14 @@ MissingRequirementError. Either way, tests/conftest.py skips the test and report
 import os
 import shutil
 import sys
+from pathlib import Path
 
 from tests.support.servers.processes import ServerUnavailableError
 
 DEBIAN_PACKAGES = {
+    "bpftool": "bpftool",
     "busybox": "busybox-static",
+    "clang": "clang",
     "curl": "curl",
     "dig": "bind9-dnsutils",
     "etcd": "etcd-server",
@@ -28,6 +31,7 @@ DEBIAN_PACKAGES = {
     "ss": "iproute2",
 }
 """The package that provides each program."""
+LIBBPF_HEADER = Path("/usr/include/bpf/bpf_helpers.h")
 
 
 class MissingRequirementError(ServerUnavailableError):

@@ -4,6 +4,7 @@ tests/e2e/kubernetes/test_kubernetes.py applies the output to an API server.
 """
 
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -81,6 +82,7 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
             "gateway.enabled=true,gateway.config=a,gateway.servicePerGateway=true,registryUrl=rediss://:hunter2@h",
             "gateway.servicePerGateway: caSecret:",
         ),
+        ("capture.ebpf=true,capture.mode=none", "capture.ebpf:"),
     ],
 )
 def test_install_reports_invalid_and_ineffective_values_without_leaking_passwords(values: str, rejected: str) -> None:
@@ -247,6 +249,16 @@ def test_broker_service_prefers_the_zone_of_its_client() -> None:
     found = parse_manifests(render_manifests("meshq"))
     (service,) = [each for each in found if (each["kind"], each["metadata"]["name"]) == ("Service", "meshq-rabbitmq")]
     assert service["spec"]["trafficDistribution"] == "PreferClose"
+
+
+def test_broker_nodes_connect_over_the_address_family_of_their_pods() -> None:
+    found = parse_manifests(render_manifests("meshq"))
+    (config,) = [each for each in found if (each["kind"], each["metadata"]["name"]) == ("ConfigMap", "meshq-rabbitmq")]
+    script = config["data"]["rabbitmq-env.conf"] + 'echo "$CTL_ERL_ARGS"'
+
+    for pod_ip, transport in (("10.0.0.1", "inet_tls"), ("fd00::1", "inet6_tls")):
+        environment = {"POD_IP": pod_ip, "PATH": os.defpath}
+        assert f"-proto_dist {transport} " in subprocess.check_output(["sh", "-c", script], env=environment, text=True)
 
 
 def test_broker_is_ready_only_while_it_listens_and_has_a_majority() -> None:

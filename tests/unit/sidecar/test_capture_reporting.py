@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, ServicePort
-from meshq_sidecar.capture import rules
+from meshq_sidecar.capture import ebpf, rules
 from tests.support.harness import Harness
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WEB, Shop, start_shop
 
@@ -151,7 +151,18 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(harness: H
     assert report.count("kubectl") == 2
     assert "‼ the calls from orders.shop are not captured a pod has no capture rules" in report
     assert "‼ the calls from web.shop are not captured a socket-level load balancer" in report
+    assert "capture.ebpf=true, or set Cilium's socketLB.hostNamespaceOnly=true or Calico's" in report
     assert TABLE_PREFIX not in await run(harness, "route", "show")
+
+
+async def test_full_ebpf_map_is_reported_only_if_calls_bypass_the_rules(harness: Harness, monkeypatch: Patch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    monkeypatch.setattr(ebpf, "send_command", lambda *_: ebpf.Reply.FULL)
+
+    for is_bypassed in (False, True):
+        shop.is_bypassed = is_bypassed
+        await asyncio.sleep(30)
+        assert ("the eBPF programs have no room" in await run(harness, "check")) == is_bypassed
 
 
 @pytest.mark.slow

@@ -64,6 +64,9 @@ quote the value, which may contain a password, and cannot explain why two values
 {{- if and (eq (toString $values.defaultAccess) "deny") (not $values.controller.enabled) }}
   {{- $errors = append $errors "defaultAccess: requires `controller.enabled`, because only the controller enforces it" }}
 {{- end }}
+{{- if and $values.capture.ebpf (eq $values.capture.mode "none") }}
+  {{- $errors = append $errors "capture.ebpf: requires `capture.mode` init or cni, because it adds to the nftables rules" }}
+{{- end }}
 
 {{- $gateway := $values.gateway }}
 {{- if and $gateway.enabled (not $gateway.kubernetes) }}
