@@ -13,6 +13,7 @@ from fastapi import Request, Response
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.apis import create_app
 from meshq.http.asgi import AsgiServer, Limits
+from meshq.http.sockets import ALL_ADDRESSES
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected
 
@@ -76,6 +77,19 @@ async def test_invalid_request_gets_problem_json(harness: Harness, case: str) ->
         response = await client.read_response()
     assert (response.status, response.get(b"content-type")) == (status, b"application/problem+json")
     assert json.loads(response.body)["code"] == code
+
+
+@pytest.mark.parametrize(("has_ipv6", "hosts"), [(True, {"0.0.0.0", "::"}), (False, {"0.0.0.0"})])
+async def test_default_address_covers_each_family_that_the_host_has(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, has_ipv6: bool, hosts: set[str]
+) -> None:
+    monkeypatch.setattr("meshq.http.sockets.has_ipv6_loopback", lambda: has_ipv6)
+    server = AsgiServer(LIMITS, MemoryBudget(2 * LIMITS.max_body))
+
+    port = await server.listen(ALL_ADDRESSES, 0, app, None)
+
+    assert harness.network.listening == {(host, port) for host in hosts}
+    await server.close(0)
 
 
 async def test_405_response_lists_allowed_methods_and_head_requests_are_served(harness: Harness) -> None:
