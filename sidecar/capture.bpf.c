@@ -113,7 +113,10 @@ int meshq_sockops(struct bpf_sock_ops *ctx) {
     struct bpf_sock *sk = ctx->sk;
     if (!sk) return ALLOW;
     if (ctx->op == BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB && ctx->local_port == CAPTURE_PORT) {
-        struct tcp_option option = {OPTION_KIND, OPTION_HEADER_BYTES, OPTION_ID, {}};
+        struct tcp_option option = {};  // a constant initializer needs a .rodata section, which old kernels reject
+        option.kind = OPTION_KIND;
+        option.length = OPTION_HEADER_BYTES;
+        option.id = OPTION_ID;
         if (bpf_load_hdr_opt(ctx, &option, sizeof option, 0) == sizeof option)
             bpf_sk_storage_get(&originals, sk, &option.endpoint, BPF_SK_STORAGE_GET_F_CREATE);
         return ALLOW;

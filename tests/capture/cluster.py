@@ -11,8 +11,8 @@ Each comparison runs on a node with kube-proxy's translation, and on one with a 
 import asyncio
 import json
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -24,7 +24,7 @@ from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import Policy
 from meshq.core.scaling.model import ScalingPolicies
 from meshq.http.sockets import SIDECAR_PRIORITY
-from meshq.interfaces.registry import BROADCAST_START, BroadcastChannel
+from meshq.interfaces.registry import BROADCAST_START, BroadcastChannel, Registry
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
@@ -146,7 +146,7 @@ class Cluster:
         self._registry_url = registry_url
         self._authority = trustme.CA()
         self._pod_count = 0
-        self._pod_objects: list[dict[str, Any]] = []
+        self._pod_objects: dict[str, dict[str, Any]] = {}
         self._service_objects: list[dict[str, Any]] = []
         node.expose(BROKER_PORT, _get_address(broker_url))
         node.expose(REGISTRY_PORT, _get_address(registry_url))
@@ -160,7 +160,7 @@ class Cluster:
         """Start a meshed pod without a Service, and wait until its app would be allowed to start."""
         pod = self._add_pod(name)
         self._start_sidecar(pod, BROKER_PORT)
-        wait_for(lambda: asyncio.run(self._publish_table(pod)), TIMEOUT_SECONDS, f"{name} is ready")
+        self._wait_until_ready(pod, is_scaled=False)
         url = f"http://127.0.0.1:{DEFAULT_ADMIN_PORT}/startupz"
         wait_for(lambda: pod.curl(url).status == 200, TIMEOUT_SECONDS, f"the startup probe of {name}")
         return pod
@@ -198,29 +198,21 @@ class Cluster:
         certificate.private_key_pem.write_to_path(pod.folder / "tls.key")
         self._start_sidecar(pod, BROKER_PORT)
         start_app(pod)
-
-        wait_for(
-            lambda: asyncio.run(self._publish_table(pod, is_scaled=is_scaled)),
-            TIMEOUT_SECONDS,
-            f"{pod.folder} is ready",
-        )
+        self._wait_until_ready(pod, is_scaled=is_scaled)
         self.node.set_backend(cluster_ip, pod)
         return pod
 
     def scale_to_zero(self, service: Service) -> None:
         service.pod.sidecar.stop()
         self.node.set_backend(service.ip, None)
-        self._pod_objects = [pod for pod in self._pod_objects if pod["metadata"]["name"] != service.pod.name]
-        assert asyncio.run(self._publish_table(self.meshed_client))
+        del self._pod_objects[service.pod.name]
+        asyncio.run(self._publish_table())
 
     async def read_activations(self) -> list[str]:
         """Return the topics that sidecars have asked the autoscaler to wake."""
-        registry = create_registry(self._registry_url, MESH, SystemClock())
-        try:
+        async with self._open_registry() as registry:
             _, topics = await registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, BROADCAST_START, timeout=1)
-            return list(topics)
-        finally:
-            await registry.close()
+        return list(topics)
 
     def _add_pod(self, name: str) -> Pod:
         self._pod_count += 1
@@ -246,8 +238,9 @@ class Cluster:
 
     def _start_sidecar(self, pod: Pod, broker_port: int) -> None:
         pod_object = self._inject(pod.name)
-        pod_object["status"] = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-        self._pod_objects.append(pod_object)
+        pod_object["status"] = {"phase": "Running", "conditions": []}
+        self._pod_objects[pod.name] = pod_object
+        asyncio.run(self._publish_table())
         labels = pod_object["metadata"]["labels"]
         (pod.folder / "labels").write_text("\n".join(f'{key}="{value}"' for key, value in labels.items()))
         env = _resolve_sidecar_environment(pod, pod_object, self.node.ip)
@@ -263,23 +256,39 @@ class Cluster:
             *WITHOUT_CAPABILITIES, sys.executable, "-m", "meshq_sidecar", log="sidecar.log", env=env
         )
 
-    async def _publish_table(self, new_pod: Pod, *, is_scaled: bool = False) -> bool:
-        """Publish the capture table if the pod's sidecar has registered as ready, and return whether it has."""
-        registry = create_registry(self._registry_url, MESH, SystemClock())
-        try:
-            snapshot = await registry.snapshot()
-            instances = snapshot.get_instances(f"{new_pod.name}_{NAMESPACE}")
-            if not any(instance.state is InstanceState.READY for instance in instances):
-                return False
-            service = instances[0].service
-            if is_scaled:
+    def _wait_until_ready(self, pod: Pod, *, is_scaled: bool) -> None:
+        """Wait until the pod's sidecar has registered as ready, and then mark the pod as Ready."""
+        service = f"{pod.name}_{NAMESPACE}"
+
+        async def is_registered() -> bool:
+            async with self._open_registry() as registry:
+                instances = (await registry.snapshot()).get_instances(service)
+            return any(instance.state is InstanceState.READY for instance in instances)
+
+        async def put_scaling_policy() -> None:
+            async with self._open_registry() as registry:
                 await registry.put_policy(service, Policy(service=service, scale=ScalingPolicies()))
-            services = [select_service(service) for service in self._service_objects]
-            pods = [to_pod(pod) for pod in self._pod_objects]
+
+        wait_for(lambda: asyncio.run(is_registered()), TIMEOUT_SECONDS, f"{pod.folder} is ready")
+        if is_scaled:
+            asyncio.run(put_scaling_policy())
+        self._pod_objects[pod.name]["status"]["conditions"] = [{"type": "Ready", "status": "True"}]
+        asyncio.run(self._publish_table())
+
+    async def _publish_table(self) -> None:
+        services = [select_service(service) for service in self._service_objects]
+        pods = [to_pod(pod) for pod in self._pod_objects.values()]
+        async with self._open_registry() as registry:
+            snapshot = await registry.snapshot()
             previous = snapshot.capture_tables.get(TABLE_NAME)
             table = build_table(Namespace(services, pods, policies=[]), snapshot, previous)
             await registry.put_capture_table(TABLE_NAME, table)
-            return True
+
+    @asynccontextmanager
+    async def _open_registry(self) -> AsyncIterator[Registry]:
+        registry = create_registry(self._registry_url, MESH, SystemClock())
+        try:
+            yield registry
         finally:
             await registry.close()
 

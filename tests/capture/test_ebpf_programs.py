@@ -245,7 +245,7 @@ def test_node_without_cgroup_v2_or_a_bpf_file_system_is_rejected(node: EbpfNode,
         CapturePrograms(node.pods_cgroup, tmp_path).attach(node.object_file)
 
 
-@pytest.mark.parametrize(("capabilities", "is_accepted"), [("+bpf,+net_admin", True), ("+net_admin", False)])
+@pytest.mark.parametrize(("capabilities", "is_accepted"), [("+bpf,+net_admin,+perfmon", True), ("+net_admin", False)])
 def test_kernel_accepts_the_programs_only_with_the_charts_capabilities(
     node: EbpfNode, capabilities: str, is_accepted: bool
 ) -> None:

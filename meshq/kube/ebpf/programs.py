@@ -85,7 +85,7 @@ class CapturePrograms:
         except OSError as error:
             raise UnsuitableNodeError(
                 f"failed to load and attach the programs on Linux {platform.release()} ({error}): they need Linux 5.15 "
-                "or later with CONFIG_CGROUP_BPF, and the capabilities BPF and NET_ADMIN"
+                "or later with CONFIG_CGROUP_BPF, and the capabilities BPF, NET_ADMIN and PERFMON"
             ) from error
         for pin in set(self._pin_dir.iterdir()) - {*loaded.map_pins, *link_pins}:  # from another version or cgroup
             pin.unlink()

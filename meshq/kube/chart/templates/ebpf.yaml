@@ -48,7 +48,8 @@ spec:
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [BPF, NET_ADMIN]}
+            # Without PERFMON, the verifiers of older kernels, such as 6.1, reject the programs' use of the stack.
+            capabilities: {drop: [ALL], add: [BPF, NET_ADMIN, PERFMON]}
             seLinuxOptions: {type: spc_t}
           # The limit includes the kernel's memory for the maps: 17 MiB, and up to 130 MiB when they are full.
           resources: {requests: {cpu: 10m, memory: 96Mi}, limits: {memory: 256Mi}}
