@@ -5,7 +5,6 @@ mesh: demo
 apps:
   - service: shop          # demo.py calls through this app's sidecar
     version: 1.0.0
-    command: tail -f /dev/null
     port: 0
 
   - service: orders

@@ -142,7 +142,7 @@ def _iter_required_ports(
             yield _RequiredPort("127.0.0.1", port, f"intercepted for {replica.label}", f"intercept of {service}")
         for port in replica.settings.host_ports:
             yield _RequiredPort("127.0.0.1", port, f"a host port of {replica.label}", f"sidecar.hostPorts of {service}")
-        if replica.app_port is not None:
+        if replica.app_port is not None and replica.app.command:
             yield _RequiredPort("127.0.0.1", replica.app_port, f"the app {replica.label}", f"port of {service}")
 
 

@@ -60,6 +60,8 @@ APP_KEYS_BY_SETTING = {
     "subscribe": "subscribe",
 }
 """Maps each `Settings` field that has an equivalent key in an app's entry in mesh.yaml to that key."""
+PROCESS_KEYS = ("directory", "env", "proxy", "replicas", "restart", "scale", "watch")
+"""The keys of an app that apply only if `meshq dev` starts its processes."""
 TOP_LEVEL_KEYS_BY_SETTING = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
 """Maps a `Settings` field to the top-level key that sets it for all sidecars."""
 
@@ -161,8 +163,8 @@ class App(StrictModel):
         Version, BeforeValidator(_parse_version), WithJsonSchema({"type": "string", "examples": ["1.0.0"]})
     ]
     """The app's full SemVer version: `1.0.0`."""
-    command: Annotated[Text, Field(min_length=1)]
-    """The shell command that starts the app.
+    command: Annotated[Text, Field(min_length=1)] = ""
+    """The shell command that starts the app. Omit it, and set `port`, for a server that you run yourself.
 
     `python3` is the interpreter that runs meshq, unless you have activated a different virtual environment.
     """
@@ -296,7 +298,22 @@ def _parse_apps(document: YamlDocument, errors: list[SettingError]) -> Iterator[
         except InvalidSettingsError as error:
             errors += error.errors
         else:
-            yield _merge_sidecar_block(app, index, written_keys, errors)
+            app = _merge_sidecar_block(app, index, written_keys, errors)
+            if not app.command:
+                errors += _check_app_without_command(app, document, index, written_keys)
+            yield app
+
+
+def _check_app_without_command(
+    app: App, document: YamlDocument, index: int, written_keys: set[str]
+) -> Iterator[SettingError]:
+    if app.port is None:
+        message = "needs a `command` that starts the app, or the `port` of a server that you run yourself"
+        yield document.error_at(("apps", index), message)
+        return
+    for key in PROCESS_KEYS:
+        if key in written_keys:
+            yield document.error_at(("apps", index, key), "applies only to an app with a `command`: remove it")
 
 
 def _parse_sidecar_block(

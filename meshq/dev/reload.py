@@ -26,7 +26,7 @@ class Reloader:
     def __init__(
         self, plan: Plan, mesh_file: Path, replicas: ReplicaPool, output: TerminalOutput, clock: Clock
     ) -> None:
-        self._first_replicas = [specs[0] for specs in plan.replicas_by_app]
+        self._first_replicas = [specs[0] for specs in plan.replicas_by_app if specs[0].app.command]
         self._mesh_file = mesh_file
         self._replicas = replicas
         self._output = output

@@ -5,7 +5,7 @@ process, whereas the sidecar runs on this process's event loop, and normally out
 
 A replica is ready when all of its sidecar's health checks pass, which include the app's. Readiness is polled, and is
 expressed as the reason why the replica is not ready: an empty reason means ready. A client-only app, which only makes
-calls, has no port.
+calls, has no port. If an app has no command, the user runs it, and its replica's process is never started.
 """
 
 import asyncio
@@ -89,6 +89,8 @@ class Replica:
         self.not_ready_reason = "it was not started"
         self.is_blocked_by_app = True
         """Whether the replica is unready because of its app, and not because of the broker or the registry."""
+        self.has_timed_out = False
+        """Whether the app was still starting after `ready_timeout`."""
         self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
         self.is_scaling_down = False
@@ -119,7 +121,8 @@ class Replica:
         await self.sidecar.start()
 
     def start_app(self) -> None:
-        self.process.start()
+        if self.spec.app.command:
+            self.process.start()
         self._tasks.start(self._watch_readiness(), f"watch {self.label}")
 
     async def wait_until_subscribed(self) -> None:
@@ -275,17 +278,31 @@ class Replica:
             if not self.not_ready_reason:
                 break
             if elapsed >= next_port_check:
+                if next_port_check == PORT_CHECK_INTERVAL_SECONDS:
+                    self._report_slow_start(elapsed)
                 next_port_check += PORT_CHECK_INTERVAL_SECONDS
                 await self._update_port_hint(elapsed)
             is_last_attempt_over = self.process.start_count >= MAX_START_ATTEMPTS and self.process.pid is None
-            is_failing = self.process.has_finished or is_last_attempt_over or elapsed >= self.ready_timeout
-            if is_failing and not has_failed:
+            is_late = elapsed >= self.ready_timeout and not self._is_waiting_for_user
+            if (self.process.has_finished or is_last_attempt_over or is_late) and not has_failed:
                 has_failed = True
+                self.has_timed_out = self.is_blocked_by_app and self.process.pid is not None
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         self.has_been_ready = True
         self._ready_at = self.clock.monotonic()
         self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
+
+    @property
+    def _is_waiting_for_user(self) -> bool:
+        return self.is_blocked_by_app and not self.spec.app.command
+
+    def _report_slow_start(self, elapsed: float) -> None:
+        if self._is_waiting_for_user:
+            self.output.write_mesh_line(self.label, f"waiting for you to start it: {self.not_ready_reason}")
+        elif elapsed < self.ready_timeout:
+            line = f"not ready after {elapsed:.0f} s; waiting up to {self.ready_timeout:g} s (--ready-within)"
+            self.output.write_mesh_line(self.label, line)
 
     def refresh_readiness(self) -> None:
         self.not_ready_reason = self._find_not_ready_reason()
@@ -296,7 +313,7 @@ class Replica:
             return ""  # it ran to completion
         if self.process.pid is None and self.process.exit_code is not None:
             return f"it exited with code {self.process.exit_code} (started {self.process.start_count} times)"
-        if self.spec.is_client_only and self.process.uptime < MIN_READY_UPTIME_SECONDS:
+        if self.spec.is_client_only and self.spec.app.command and self.process.uptime < MIN_READY_UPTIME_SECONDS:
             return "it has only just started"
         return self._diagnose_sidecar()
 
@@ -337,11 +354,8 @@ class Replica:
                 f"nothing listens on port {port} ($PORT), and no SDK service has connected; "
                 "for a client-only app, set port: 0 in mesh.yaml"
             )
-        if hint and hint != self._port_hint:
-            line = f"not ready after {elapsed:.0f} s"
-            if is_wrong_port:
-                line += f": {hint}"
-            self.output.write_mesh_line(self.label, line, is_error=is_wrong_port)
+        if is_wrong_port and hint != self._port_hint:
+            self.output.write_mesh_line(self.label, f"not ready after {elapsed:.0f} s: {hint}", is_error=True)
         self._port_hint = hint
 
     async def _wait_until_healthy(self, port: int, health_path: str) -> None:

@@ -239,6 +239,8 @@ class Runner:
             app_indexes = self._plan.find_app_indexes(name)
         except LookupError as error:
             raise NotFoundError(str(error)) from error
+        if not any(spec.app.command for spec in self._plan.replicas if spec.app_index in app_indexes):
+            raise NotFoundError(f"{name} has no `command` in mesh.yaml, so you must restart it yourself")
         restarts = {
             replica: replica.restart("requested with `meshq dev --restart`")
             for replica in self._replicas.all
@@ -424,6 +426,11 @@ class Runner:
                 last_lines = self._output.tail(replica.label) if replica.is_blocked_by_app else []
                 # An app that cannot start prints the same output on every attempt, so show each line once.
                 self._failure_messages += [f"  {replica.label} output: {line}" for line in dict.fromkeys(last_lines)]
+                if replica.has_timed_out:
+                    self._failure_messages.append(
+                        f"  if {replica.label} needs more than {self._ready_timeout:g} s to start, allow more with "
+                        "--ready-within, as in `meshq dev --ready-within 10m`"
+                    )
             elif self._run_seconds is not None and replica.process.pid is None and replica.process.exit_code:
                 self._failure_messages.append(
                     f"{replica.label} is not running: it exited with code {replica.process.exit_code}"
@@ -436,6 +443,7 @@ class Runner:
         for replica in self._replicas.all:
             if (
                 replica.spec.is_client_only
+                and replica.spec.app.command
                 and replica.has_been_ready
                 and replica.process.exit_code not in CLEAN_EXIT_CODES
             ):

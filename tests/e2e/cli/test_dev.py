@@ -21,7 +21,7 @@ from tests.support.processes.dev_mesh import (
     wait_for_exit,
     write_mesh,
 )
-from tests.support.servers.processes import wait_for
+from tests.support.servers.processes import ServerProcess, wait_for
 
 
 @pytest.mark.long  # starts a mesh for one error message
@@ -53,6 +53,32 @@ def test_dev_run_fails_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
     with running_dev(tmp_path / "mesh", "--control-port", "0", "--ready-within", "1s") as dev:
         assert dev.wait_exit() == 1
     assert "deaf never became ready" in dev.output
+    assert "if deaf needs more than 1 s to start, allow more with --ready-within" in dev.output
+
+
+@pytest.mark.long  # waits several seconds for a hint
+def test_app_without_a_command_gets_a_sidecar_and_is_neither_started_nor_stopped(tmp_path: Path) -> None:
+    first = free_port_block()
+    app_port = first + 50
+    write_mesh(tmp_path, {"service": "own", "version": "1.0.0", "port": app_port, "sidecarPort": first})
+    server = ServerProcess([sys.executable, "app.py"], tmp_path / "log", {"PORT": str(app_port)}, tmp_path)
+
+    def call() -> int:
+        return http_request(f"http://127.0.0.1:{first}", "GET", "/v1/call/own/").status
+
+    try:
+        with running_dev(tmp_path, "--control-port", "0", "--ready-within", "1s", "--reload") as dev:
+            dev.wait_for(f"own +┆ waiting for you to start it: .*{app_port}")
+            server.start()
+            dev.wait_for("the app is ready$")
+            assert call() == 200
+            assert "restart it yourself" in run_meshq("dev", "--restart", "own", cwd=tmp_path).stderr
+            assert dev.stop() == 0
+        with running_dev(tmp_path, "--control-port", "0") as dev:  # the server is still running
+            dev.wait_for("the app is ready$")
+            assert call() == 200
+    finally:
+        server.kill()
 
 
 @pytest.mark.needs_linux

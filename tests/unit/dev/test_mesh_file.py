@@ -190,7 +190,8 @@ def test_every_mesh_file_key_is_parsed() -> None:
             "line 2: apps[0] (orders).subscribe: 2 subscriptions are called 'x-v1': names must be unique",
         ),
         ("apps:\n  - {service: a, command: x}\n", "line 2: apps[0] (a).version: is required"),
-        ("apps:\n  - {service: a, version: 1.0.0}\n", "line 2: apps[0] (a).command: is required"),
+        ("apps:\n  - {service: a, version: 1.0.0}\n", "line 2: apps[0] (a): needs a `command` that starts the app, or the `port`"),
+        ("apps:\n  - {service: a, version: 1.0.0, port: 80, replicas: 2}\n", "line 2: apps[0] (a).replicas: applies only to an app with a `command`"),
         ("apps:\n  - {service: a, version: 1.0.0, command: ''}\n", "line 2: apps[0] (a).command: is empty"),
         (
             "apps:\n  - {service: meshq-control, version: 1.0.0, command: x}\n",
