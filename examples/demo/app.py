@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+SLOWDOWN = int(os.environ.get("SLOWDOWN", "1"))  # set by the demo on a busy machine
 workers = threading.Semaphore(4)
 
 
@@ -17,7 +18,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with workers:
-            time.sleep(0.2)
+            time.sleep(0.2 * SLOWDOWN)
         body = b"done\n"
         self.send_response(int(os.environ.get("STATUS", "200")))
         self.send_header("Content-Length", str(len(body)))

@@ -17,7 +17,22 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-TIMEOUT_SECONDS = 30
+TIMEOUT_SECONDS = 300
+
+
+def measure_slowdown() -> int:
+    """Return how many times slower a process runs than it would with a core of its own."""
+    started_at = time.monotonic()
+    cpu_seconds = time.process_time()
+    while time.monotonic() - started_at < 0.3:
+        pass
+    return round((time.monotonic() - started_at) / (time.process_time() - cpu_seconds))
+
+
+SLOWDOWN = measure_slowdown()
+"""The factor by which the loads and the app are slowed down. At full speed, a busy machine's sidecars would shed load."""
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("MESHQ_")}
+ENVIRONMENT["SLOWDOWN"] = str(SLOWDOWN)
 
 
 class DemoError(Exception):
@@ -28,6 +43,7 @@ async def request(port: int, operation: str, document: object = None) -> bytes:
     """Send one request, such as `GET /`, on a new connection. Raise OSError unless it gets a 2xx response in time."""
     body = b"" if document is None else json.dumps(document).encode()
     head = f"{operation} HTTP/1.0\r\nHost: localhost:{port}\r\nMeshq-Api: 1\r\nContent-Type: application/json\r\n"
+    head += f"Meshq-Timeout: {TIMEOUT_SECONDS}s\r\n"
     async with asyncio.timeout(TIMEOUT_SECONDS):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
@@ -59,7 +75,7 @@ class Load:
         started_at = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             for number in range(count):
-                await asyncio.sleep(started_at + number / rate - time.monotonic())
+                await asyncio.sleep(started_at + SLOWDOWN * number / rate - time.monotonic())
                 tasks.create_task(self._call())
 
     async def _call(self) -> None:
@@ -112,7 +128,7 @@ class DirectService(AsyncExitStack):
             with socket.create_server(("127.0.0.1", 0)) as unused:
                 port = unused.getsockname()[1]
         app = await self.enter_async_context(
-            _running(str(HERE / "app.py"), abort_signal=signal.SIGKILL, env=os.environ | {"PORT": str(port)})
+            _running(str(HERE / "app.py"), abort_signal=signal.SIGKILL, env=ENVIRONMENT | {"PORT": str(port)})
         )
         while app.returncode is None:
             with suppress(OSError):
@@ -160,9 +176,9 @@ async def running_mesh() -> AsyncIterator[DevMesh]:
         for name in ("app.py", "mesh.yaml"):
             shutil.copy(HERE / name, folder)
         log = Path(folder, "log")
-        env = {name: value for name, value in os.environ.items() if not name.startswith("MESHQ_")}
+        command = ("-m", "meshq", "dev", f"--ready-within={TIMEOUT_SECONDS}s")
         with log.open("w") as output:
-            async with _running("-m", "meshq", "dev", cwd=folder, env=env, stdout=output, stderr=output) as process:
+            async with _running(*command, cwd=folder, env=ENVIRONMENT, stdout=output, stderr=output) as process:
                 while "apps are ready" not in log.read_text():
                     if process.returncode is not None:
                         raise DemoError(
