@@ -238,7 +238,7 @@ class EventPublisher:
             delay_seconds=delay,
             deadline_ms=deadline_ms,
             wait=ClientWait(wait_seconds, disconnected),
-            priority=priority,
+            priority=None if ordering_key else priority,  # an event must not overtake its key's earlier ones
             is_idempotency_key_forwarded=is_idempotency_key_forwarded,
         )
 

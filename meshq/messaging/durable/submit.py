@@ -90,7 +90,7 @@ class JobSubmitter:
             request=request,
             topic=topic,
             destination=destination,
-            priority=call.priority,
+            priority=None if call.key else call.priority,  # a job must not overtake its key's earlier ones
             stream=call.stream,
             has_mesh_time=sender.clock.is_synchronized,
             service=service,

@@ -315,6 +315,20 @@ async def test_calls_with_the_same_key_stay_in_order_when_the_active_consumer_ch
     assert group_by_key(get_requests(*pods)) == {key: [0, 1, 2, 3] for key in KEYS}
 
 
+async def test_jobs_with_the_same_key_stay_in_order_whatever_their_priorities(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    await pause(orders)
+    for number, priority in enumerate(["low", "normal", "high"]):
+        headers = {"Meshq-Key": KEYS[0], "Meshq-Priority": priority}
+        await checkout.send("orders", body=b"%d" % number, headers=headers)
+
+    await resume(orders)
+
+    assert group_by_key(await wait_for_requests(harness, 3, orders)) == {KEYS[0]: [0, 1, 2]}
+
+
 @all_brokers_in_gate
 async def test_calls_with_the_same_key_stay_in_order_when_an_instance_is_lost(harness: Harness) -> None:
     active, standby = await start_ordered_pair(harness)

@@ -170,16 +170,21 @@ async def test_delayed_event_reaches_subscriptions_of_every_mode_when_due(harnes
         )
 
 
-async def test_high_priority_event_overtakes_queued_events(harness: Harness) -> None:
-    shop = await start_subscriber(harness, subscription())
+@pytest.mark.parametrize(
+    ("mode", "headers", "order"), [("shared", {}, [2, 1, 0]), ("ordered", {"Meshq-Key": "customer-7"}, [0, 1, 2])]
+)
+async def test_high_priority_event_overtakes_queued_events_unless_it_has_a_key(
+    harness: Harness, mode: str, headers: dict[str, str], order: list[int]
+) -> None:
+    shop = await start_subscriber(harness, subscription(mode=mode))
     await pause(shop)
     for number, priority in enumerate(["low", "normal", "high"]):
-        await publish_numbers(shop, [number], {"Meshq-Priority": priority})
+        await publish_numbers(shop, [number], {"Meshq-Priority": priority, **headers})
 
     await resume(shop)
 
     await wait_for_requests(harness, 3, shop)
-    assert get_numbers(shop) == [2, 1, 0]
+    assert get_numbers(shop) == order
 
 
 async def test_invalid_publish_request_is_rejected_and_publishes_nothing(harness: Harness) -> None:
