@@ -113,18 +113,18 @@ class AppClient:
         return key in self._received_idempotency_keys
 
     async def deliver(self, message: Message) -> Attempt:
-        """Send the message to the app and await the outcome. Until then, `message.lease.abort` cancels the request."""
+        """Send the message to the app and await the outcome. Until then, `message.handle.abort` cancels the request."""
         done = asyncio.get_running_loop().create_future()
         started_at = self._clock.monotonic()
-        lease = message.lease
+        handle = message.handle
         app_request = _AppRequest(message, done, self._admission.timeouts.get(message))
         self._open_requests.add(app_request, message.source.topic, is_call=message.call is not None)
         try:
-            lease.abort = self._send(app_request)
+            handle.abort = self._send(app_request)
             outcome = await done
         finally:
             self._open_requests.remove(app_request)
-        lease.abort = noop
+        handle.abort = noop
         return Attempt(
             message.request,
             outcome=outcome,
@@ -177,7 +177,7 @@ class AppClient:
         return partial(self._cancel, app_request, cancel)
 
     def _get_remaining_seconds(self, app_request: _AppRequest) -> float:
-        timeout = None if app_request.message is None else app_request.message.lease.timeout
+        timeout = None if app_request.message is None else app_request.message.handle.timeout
         return 0.0 if timeout is None else timeout.get_remaining_seconds(self._clock.monotonic())
 
     def _on_overdue(self, app_request: _AppRequest) -> float:
@@ -195,7 +195,7 @@ class AppClient:
             app_request.timeout,
             seconds,
         )
-        self._admission.mark_overdue(message.lease)
+        self._admission.mark_overdue(message.handle)
         return seconds
 
     def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:

@@ -66,7 +66,7 @@ class AdoptChildren:
         )
         send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
         _, major = parse_topic(child.route.topic)
-        tracked = receiver.parents.add_child(parent.message.lease, child.id, child.call.address.service, major)
+        tracked = receiver.parents.add_child(parent.message.handle, child.id, child.call.address.service, major)
         response = send(inner, child, parent)
         return self._wait(tracked, response) if options.wait_seconds else response
 

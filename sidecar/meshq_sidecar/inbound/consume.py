@@ -1,7 +1,7 @@
 """The life of a job, an event or a callback, from its first attempt until it leaves this instance.
 
 `make_attempt` runs the remaining layers (middleware) and the app, and returns a decision. `Settlement` publishes what
-the decision requires. The message's `Lease` wraps its AMQP delivery.
+the decision requires. The message's `DeliveryHandle` wraps its AMQP delivery.
 """
 
 import asyncio
@@ -34,17 +34,17 @@ async def consume(
     The message is acknowledged only after the broker has confirmed whatever replaces it, and a job's record has its
     outcome. A crash in between can therefore repeat the message, but can neither lose it nor leave a job unfinished.
     """
-    lease = message.lease
+    handle = message.handle
     expects_result = message.reply_to != ""
     attempt = await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
     while isinstance(attempt.decision, RetryAfterDelay) and (message.source.ordered or attempt.retries_in_place):
         retry = attempt.decision
         del attempt  # frees the response
-        await lease.deactivate()  # a pause or a drain may requeue the message during the backoff
+        await handle.deactivate()  # a pause or a drain may requeue the message during the backoff
         attempt = await make_attempt(replace(message, request=retry.request, backoff_seconds=retry.delay_seconds))
 
-    lease.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it
+    handle.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it
     decision = attempt.decision
     if isinstance(decision, Completion):
         if expects_result:
@@ -68,5 +68,5 @@ async def consume(
         assert isinstance(decision, DropRequest)  # filtered out, or a duplicate
     if expects_result:
         await record_outcome(message)
-    lease.ack()
+    handle.ack()
     return attempt

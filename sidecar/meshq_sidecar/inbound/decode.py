@@ -22,7 +22,7 @@ from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -82,16 +82,16 @@ def normalize_request(context: InboundContext, delivery: Delivery, request: Requ
 
 
 def build_message(
-    context: InboundContext, source: QueueSource, lease: Lease, request: Request, selector: Selector | None
+    context: InboundContext, source: QueueSource, handle: DeliveryHandle, request: Request, selector: Selector | None
 ) -> Message:
-    sender = context.identify_sender(lease.delivery, request.caller, request.verified_caller)
-    reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(lease.delivery.reply_to)
+    sender = context.identify_sender(handle.delivery, request.caller, request.verified_caller)
+    reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(handle.delivery.reply_to)
     return Message(
         request=request,
         selector=selector,
         sender=sender,
         source=source,
-        lease=lease,
+        handle=handle,
         received_at=context.clock.monotonic(),
         reply_to=reply_to,
     )

@@ -16,8 +16,8 @@ from meshq.core.streams import BodyStream
 from meshq.interfaces import Clock
 from meshq.messaging.handler import Handler
 from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.identity import SenderIdentity
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 
@@ -29,7 +29,7 @@ class Message(Struct, frozen=True, kw_only=True):
     """The versions of this service that may handle the message; None if any may."""
     sender: SenderIdentity
     source: QueueSource
-    lease: Lease
+    handle: DeliveryHandle
     """Wraps the AMQP delivery. All copies of this `Message` share it."""
     received_at: float
     """Monotonic time, in seconds."""
@@ -49,16 +49,16 @@ class Message(Struct, frozen=True, kw_only=True):
         """Whether a durable message is neither a copy nor a retry, so that no other instance can have started it."""
         durable = self.request.durable
         is_republished = self.request.attempt > 1 or durable.hops != durable.unstarted_hops or durable.replays > 0
-        return not (is_republished or self.lease.delivery.redelivered)
+        return not (is_republished or self.handle.delivery.redelivered)
 
     @property
     def may_pass_on_as_new(self) -> bool:
         """Whether the job may start without Redis, and can take that right to another instance."""
-        return self.request.durable.accepted_in_outage and self.is_first_delivery and not self.lease.has_started
+        return self.request.durable.accepted_in_outage and self.is_first_delivery and not self.handle.has_started
 
     def get_arrival(self, clock: Clock) -> Arrival | None:
         """Return a durable message's earliest known arrival at its present queue, or None without a reliable time."""
-        queue = self.lease.delivery.queue
+        queue = self.handle.delivery.queue
         arrival = self.request.durable.arrival
         if arrival is not None and arrival.queue == queue:
             return arrival

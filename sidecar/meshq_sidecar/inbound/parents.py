@@ -20,9 +20,9 @@ from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
-from meshq_sidecar.inbound.lease import Lease
 
 MAX_RESUME_SECONDS = 5.0
 """How long a request is held while its parent waits for its permits and a slot."""
@@ -53,19 +53,19 @@ class Parents:
         self._jobs = jobs
         self._limiter = limiter
         self._result_ttl = result_ttl
-        self._parents: dict[Lease, Parent] = {}
+        self._parents: dict[DeliveryHandle, Parent] = {}
         self._snapshot = EMPTY_SNAPSHOT
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
 
-    def add_child(self, lease: Lease, job_id: str, service: str, major: int) -> Child:
-        """Register a child of the running job that has `lease`."""
-        if lease not in self._parents:
-            slot = next(slot for slot in self._context.admission.list_running() if slot.message.lease is lease)
-            self._parents[lease] = Parent(self._context, self._limiter, slot, self._result_ttl)
-            slot.on_release = lambda: self._parents.pop(lease).close()
-        parent = self._parents[lease]
+    def add_child(self, handle: DeliveryHandle, job_id: str, service: str, major: int) -> Child:
+        """Register a child of the running job that has `handle`."""
+        if handle not in self._parents:
+            slot = next(slot for slot in self._context.admission.list_running() if slot.message.handle is handle)
+            self._parents[handle] = Parent(self._context, self._limiter, slot, self._result_ttl)
+            slot.on_release = lambda: self._parents.pop(handle).close()
+        parent = self._parents[handle]
         return parent.children.setdefault(job_id, Child(parent, job_id, service, major))
 
     def on_pending_child(self, job_id: str, service: str, record: JobRecord) -> None:
@@ -75,9 +75,9 @@ class Parents:
         job = self._jobs.find_running(record.parent)
         if job is None:
             return
-        lease = job.message.lease
-        if any(slot.message.lease is lease for slot in self._context.admission.list_running()):
-            child = self.add_child(lease, job_id, service, record.major)
+        handle = job.message.handle
+        if any(slot.message.handle is handle for slot in self._context.admission.list_running()):
+            child = self.add_child(handle, job_id, service, record.major)
             child.poll_count = 1
 
     def find_child(self, job_id: str, parent_id: str) -> Child | None:
@@ -126,7 +126,7 @@ class Parent:
         self._context = context
         self._limiter = limiter
         self._slot = slot
-        self._lease = slot.message.lease
+        self._handle = slot.message.handle
         self._result_ttl = result_ttl
         self._is_closed = False
         self._held_request_count = 0
@@ -157,7 +157,7 @@ class Parent:
             self._timeout.pause(context.clock.monotonic())
         if not self.is_waiting:
             self.is_waiting = True
-            self._limiter.lend(self._lease)
+            self._limiter.lend(self._handle)
             # The job only keeps a request open, so admission and the autoscaler treat it like a streamed response.
             context.add_open_stream(self._slot.message.source.topic)
         if not self._resume_lock.locked():  # otherwise it may just have been granted a slot
@@ -191,12 +191,12 @@ class Parent:
         async with self._resume_lock:
             try:
                 # The permits come first, because the jobs that have borrowed them may need the slot.
-                while self.is_waiting and not await self._limiter.try_resume(self._lease):  # noqa: ASYNC110 - polls Redis
+                while self.is_waiting and not await self._limiter.try_resume(self._handle):  # noqa: ASYNC110 - polling
                     await asyncio.sleep(PERMIT_POLL_SECONDS)
                 await admission.unpark(self._slot)
             finally:
                 if self._slot in admission.parked:
-                    self._limiter.lend(self._lease)
+                    self._limiter.lend(self._handle)
                 else:
                     self._end_wait()
                     asyncio.get_running_loop().call_later(REACTION_SECONDS, self._wait_for_other_children)
@@ -211,7 +211,7 @@ class Parent:
         """Abort a waiting handler. The job returns to its queue once the app has stopped, and uses no attempt."""
         if self.is_waiting:
             self.is_requeued = True
-            self._lease.abort()
+            self._handle.abort()
 
     async def _extend_results(self) -> None:
         store = self._context.store

@@ -101,7 +101,7 @@ class Settlement:
             await self._send_encoded_result(message, results.encode_failed_result(request, decision, self._identity))
         elif message.source.format is not None:
             problem = Problem(Code.BAD_GATEWAY, decision.detail)
-            for reply in message.source.format.encode_failure(request, message.lease.delivery.reply_to, problem):
+            for reply in message.source.format.encode_failure(request, message.handle.delivery.reply_to, problem):
                 await self.publish_reply(reply)
 
     async def _send_or_dead_letter(self, message: Message, result: bytes) -> None:
@@ -110,7 +110,7 @@ class Settlement:
             detail = f"the message was processed, but publishing its result is not permitted: {denial}"
             decision = SendToDeadLetters(dead_letters.UNSENDABLE, detail)
             request = message.request
-            delivery = message.lease.delivery
+            delivery = message.handle.delivery
             record = self._build_dead_letter(delivery, request.id, result, decision, request.attempt)
             record = replace(record, queue=message.reply_to)
             await self._publish_dead_letter(delivery, message.source, record, is_reported=True)
@@ -190,7 +190,7 @@ class Settlement:
         An ordered message is always requeued, because republishing would change the order.
         """
         self._metrics.count("requeued:not-ready")
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         source = message.source
         if not delivery.can_settle:  # the channel is closed, so the broker requeues the message itself
             return True
@@ -205,11 +205,11 @@ class Settlement:
         self, message: Message, request: Request, delay_seconds: int = 0, queue: str = "", priority: int | None = None
     ) -> None:
         """Send `request` through the delay queues to `queue`, by default the one that the message came from."""
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         request = request.republished_by(self._broker.user, message.sender.verified_name)
         if delivery.queue != topology.held_queue(self._outbound.service):  # a held job still belongs to its work queue
             request = request.with_delivery(arrival=message.get_arrival(self._outbound.clock))
-        if request.attempt_key == message.lease.attempt_key:  # unchanged, it would be dropped as a copy
+        if request.attempt_key == message.handle.attempt_key:  # unchanged, it would be dropped as a copy
             request = request.with_delivery(hops=message.request.durable.hops + 1)
         routing_key = topology.delay_routing_key(delay_seconds, queue or delivery.queue)
         body = encode(request)
@@ -271,7 +271,7 @@ class Settlement:
         if decision.response is not None:  # keep the retry state for the first attempt after a dead-letter replay
             request = replace(request, retry_state=get_retry_state(decision.response) or request.retry_state)
         has_run = decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         source = message.source
         attempts = request.attempt if has_run else request.attempt - 1
         body = _get_replayable_body(delivery, request)
@@ -315,7 +315,7 @@ class Settlement:
         request: Request | None = None,
         sender: str = "",
     ) -> None:
-        """Dead-letter and acknowledge a delivery that has no lease, in the background."""
+        """Dead-letter and acknowledge a delivery that has no `DeliveryHandle`, in the background."""
         message_id = _get_message_id(delivery) if request is None else request.id
         body = delivery.body if request is None else _get_replayable_body(delivery, request)
         record = self._build_dead_letter(

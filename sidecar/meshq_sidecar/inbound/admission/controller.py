@@ -53,7 +53,7 @@ from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.prefetch import PrefetchPlan
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.admission.timeouts import MessageTimeouts
-from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
 
@@ -349,11 +349,11 @@ class Admission:
     def list_running(self) -> list[Slot]:
         return list(self._running)
 
-    def list_admitted(self) -> set[Lease]:
+    def list_admitted(self) -> set[DeliveryHandle]:
         """Return the messages that have a slot, unless the app has since lowered its capacity below their number."""
         if not self.is_taking_messages or len(self._running) - len(self.parked) > self.capacity.current_capacity:
             return set()
-        return {slot.message.lease for slot in self._running}
+        return {slot.message.handle for slot in self._running}
 
     @property
     def is_taking_messages(self) -> bool:
@@ -391,10 +391,10 @@ class Admission:
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             self.trial = slot
 
-    def mark_overdue(self, lease: Lease) -> None:
+    def mark_overdue(self, handle: DeliveryHandle) -> None:
         """Count a running message's timeout now, because the app may never end the attempt."""
         for slot in self.list_running():
-            if slot.message.lease is lease:
+            if slot.message.handle is handle:
                 self._overdue.add(slot)
                 self._has_had_overdue_job = True
                 has_waited = slot.parked_seconds or slot in self.parked  # which says nothing about this app
@@ -468,7 +468,7 @@ class Admission:
         if slot.on_release is not None:
             slot.on_release()
         self._end_isolation(slot)
-        slot.message.lease.timeout = None
+        slot.message.handle.timeout = None
         self._learn_from_outcome(slot)
         has_prefetch_changed = self.prefetch.on_release(slot)
         if has_prefetch_changed:
@@ -495,7 +495,7 @@ class Admission:
             self.adaptive_limit.discard(slot.measurement)
         self.apply_adaptive_limit()
         if isinstance(outcome, HttpResponse):
-            self.memory.reserve_response(slot.message.lease.delivery, outcome)
+            self.memory.reserve_response(slot.message.handle.delivery, outcome)
         elif outcome is None or is_overdue:
             return
         if not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):

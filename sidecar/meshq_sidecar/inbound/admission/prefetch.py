@@ -93,7 +93,7 @@ class PrefetchPlan:
         # Once parked jobs fill half of the prefetch, the consumers resubscribe, which makes room for the children.
         limit = min(self._get_shared_limit(), memory.max_prefetch)
         if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= limit:
-            self._outside_prefetch |= {slot: slot.message.lease.delivery for slot in self._parked_in_prefetch}
+            self._outside_prefetch |= {slot: slot.message.handle.delivery for slot in self._parked_in_prefetch}
             self._parked_in_prefetch.clear()
             self._generation += 1
 
@@ -134,7 +134,7 @@ class PrefetchPlan:
         """Update the slow jobs and their limit. Only a sample that shows a fast app may lift that limit."""
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
         slow_jobs = {
-            slot: slot.message.lease.delivery for slot in self._list_long_jobs() if slot.working_since <= cutoff
+            slot: slot.message.handle.delivery for slot in self._list_long_jobs() if slot.working_since <= cutoff
         }
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
@@ -152,7 +152,7 @@ class PrefetchPlan:
         return slot in self._parked_in_prefetch or self._is_outside_prefetch(slot)
 
     def _is_outside_prefetch(self, slot: "Slot") -> bool:
-        return self._outside_prefetch.get(slot) is slot.message.lease.delivery
+        return self._outside_prefetch.get(slot) is slot.message.handle.delivery
 
     def on_parked(self, slot: "Slot") -> None:
         if not self._is_outside_prefetch(slot):

@@ -31,10 +31,10 @@ class MessageTimeouts:
 
     def get_extensible(self, message: Message, started_at: float) -> AttemptTimeout:
         """Return a running attempt's timeout, in order to extend it. Few attempts do, so it is created on demand."""
-        lease = message.lease
-        if lease.timeout is None:
-            lease.timeout = AttemptTimeout(started_at, self.get(message), self._get_max_attempt_seconds(message))
-        return lease.timeout
+        handle = message.handle
+        if handle.timeout is None:
+            handle.timeout = AttemptTimeout(started_at, self.get(message), self._get_max_attempt_seconds(message))
+        return handle.timeout
 
     def _get_max_attempt_seconds(self, message: Message) -> float:
         if message.call is None:

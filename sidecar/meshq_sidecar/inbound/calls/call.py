@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from meshq.core.delivery.decisions import CancelRequest, Release
 from meshq.core.streams import BodyStream
 from meshq_sidecar.inbound.admission.call_line import Place
-from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 
 
 @dataclass(slots=True, eq=False)
@@ -15,7 +15,7 @@ class InboundCall:
 
     place: Place
     """The call's slot at the app, or its position in the line for a slot."""
-    lease: Lease
+    handle: DeliveryHandle
     """Holds the AMQP delivery, and can abort the request to the app."""
     outlives_caller: bool = False
     """Whether the running call outlasts its caller, so that a retry with its idempotency key gets the response."""
@@ -44,7 +44,7 @@ class InboundCall:
         self.interruption = CancelRequest()
         self.cancelled_at = self.cancelled_at or asyncio.get_running_loop().time()
         if not self.outlives_caller:
-            self.lease.abort()
+            self.handle.abort()
 
     def interrupt(self, decision: CancelRequest | Release) -> None:
         """End the call with `decision`, unless the app has received it."""

@@ -81,7 +81,7 @@ class DeduplicateCalls:
         if result.retry_state:
             message = replace(message, request=replace(request, retry_state=result.retry_state))
         token = result.token
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         try:
             attempt = await inner(message)
         except BaseException:
@@ -113,7 +113,7 @@ class DeduplicateCalls:
 
     async def _repeat_response(self, message: Message, stored: StoredResponse) -> Attempt:
         """Return the stored response to a duplicate, after checking that any upload matches the original one."""
-        self._context.admission.call_memory.reserve_response(message.lease.delivery, stored.response)
+        self._context.admission.call_memory.reserve_response(message.handle.delivery, stored.response)
         upload = message.body_stream
         digest = get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
         if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up

@@ -29,8 +29,8 @@ from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future, wait_unti
 from meshq_sidecar.inbound.admission.call_line import Place
 from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.identity import SenderIdentity
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.stacks import build_direct_stack
@@ -81,14 +81,14 @@ class DirectRequests:
         if not self._memory.has_capacity(size):
             self._context.counters.record_fast_path_call(self._source.topic)  # it is demand, like an expired call
             raise problem_error(Code.OVERLOADED, "too many requests are waiting for this instance")
-        lease = Lease(cast(Delivery, SimpleNamespace(queue="", redelivered=False, attachment=None)))
-        call = InboundCall(Place(self._context.admission.call_line), lease)
+        handle = DeliveryHandle(cast(Delivery, SimpleNamespace(queue="", redelivered=False, attachment=None)))
+        call = InboundCall(Place(self._context.admission.call_line), handle)
         self._messages[call] = Message(
             request=self._build_request(http_call, port),
             selector=None,
             sender=_ANONYMOUS,
             source=self._source,
-            lease=lease,
+            handle=handle,
             received_at=self._clock.monotonic(),
             reply_to="",
             body_stream=http_call.stream,

@@ -118,7 +118,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             attempt = await inner(message)
         response = attempt.outcome
         if isinstance(response, HttpResponse):
-            context.admission.call_memory.reserve_response(message.lease.delivery, response)
+            context.admission.call_memory.reserve_response(message.handle.delivery, response)
             if response.stream is not None:
                 call.response_stream = response.stream
                 _count_as_open_stream(context, message.source.topic, response.stream)

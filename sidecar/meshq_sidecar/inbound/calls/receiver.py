@@ -54,8 +54,8 @@ from meshq_sidecar.inbound.calls.offers import RoomOffers
 from meshq_sidecar.inbound.calls.overload import InboundOverload
 from meshq_sidecar.inbound.calls.queue import CallQueue
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.identity import SenderIdentity
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -118,10 +118,10 @@ class CallReceiver:
             if hold is None:
                 await self._settle_unclaimed(call, queue, has_backlog)
                 return
-            queue.acknowledge(call.lease.delivery, has_backlog)
+            queue.acknowledge(call.handle.delivery, has_backlog)
             self._record_queued_outcome(call, await self._serve_held(call, hold))
         except ClaimFailedError:
-            call.lease.delivery.requeue()
+            call.handle.delivery.requeue()
         finally:
             self._forget(call)
 
@@ -129,13 +129,13 @@ class CallReceiver:
         """Serve a queued call that has no caller to ask, and drop any other copy that has got no grant."""
         message = self._messages[call]
         if message.request.mirrored:  # it may be lost, and must not hold up the real calls behind it
-            queue.acknowledge(message.lease.delivery, has_backlog)
+            queue.acknowledge(message.handle.delivery, has_backlog)
             await self._serve_without_caller(message)
             return
         if _is_external(message.request):  # nobody would resend it, so it is acknowledged afterwards
             await self._serve_without_caller(message)
         call.place.leave()
-        queue.acknowledge(message.lease.delivery, has_backlog)
+        queue.acknowledge(message.handle.delivery, has_backlog)
 
     async def _serve_direct(self, call: InboundCall, hold: Hold, *, was_queued: bool) -> None:
         try:
@@ -160,7 +160,7 @@ class CallReceiver:
         """Return the appointment for a queued copy, or None if there is none or the call has no caller to ask."""
         message = self._messages[call]
         request = message.request
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         if not request.call.needs_grant:
             return None
         if is_expired(self._context.get_remaining_ms(request, message.received_at)):
@@ -203,7 +203,7 @@ class CallReceiver:
                 self.holder.release(hold, decision.reason, decision.crash_count)
             elif isinstance(decision, (HttpResponse, Problem)):
                 message = self._messages[call]
-                self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.lease)
+                self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.handle)
             elif not isinstance(decision, CancelRequest):  # it has expired, which its caller may not know yet
                 self.holder.release(hold, ReleaseReason.LOST)
             return decision
@@ -218,8 +218,8 @@ class CallReceiver:
         topic = self._messages[call].source.topic
         call.is_streaming = True
         # A stream can last for hours, so free the request's body. The stream itself counts the response's.
-        call.lease = Lease(_NO_DELIVERY)
-        self._messages[call] = replace(self._messages[call], request=request, lease=call.lease)
+        call.handle = DeliveryHandle(_NO_DELIVERY)
+        self._messages[call] = replace(self._messages[call], request=request, handle=call.handle)
         head: Response | ErrorReply
         if isinstance(decision, HttpResponse):
             head = self._build_response(request, decision._replace(body=b"", trailers=()), served_by)
@@ -240,7 +240,7 @@ class CallReceiver:
         """Serve a mirrored call, or one from an external client. Only the `redelivered` flag guards against a repeat."""
         decision: CallDecision = _MAY_HAVE_STARTED
         served_by = ""
-        if not message.lease.delivery.redelivered or is_safe_to_retry(message.request):
+        if not message.handle.delivery.redelivered or is_safe_to_retry(message.request):
             decision, served_by = self._count_decision(await self._run_layers(message))
         if isinstance(decision, Release):
             if self._try_republish(message, decision):
@@ -250,7 +250,7 @@ class CallReceiver:
             return
         if message.reply_to:
             record = self._encode_reply(message.request, decision, served_by)
-            self.holder.peers.send_reply(message.reply_to, record, owner=message.lease)
+            self.holder.peers.send_reply(message.reply_to, record, owner=message.handle)
         elif isinstance(decision, Problem):
             await self._dead_letter(message, decision)
 
@@ -312,7 +312,7 @@ class CallReceiver:
     ) -> None:
         can_accept = self._line.is_open and self._memory.try_reserve(delivery)
         for request, selector in requests:
-            call = InboundCall(Place(self._line), Lease(delivery))
+            call = InboundCall(Place(self._line), DeliveryHandle(delivery))
             message = self._build_message(source, request, selector, delivery, call)
             origin = Origin(message.sender.verified_name, delivery.user_id, message.reply_to)
             hold = self.holder.accept(origin, request, call.cancel)
@@ -346,7 +346,7 @@ class CallReceiver:
         return self._offers.take_place(message.reply_to) or (Place(self._line) if self._line.has_room else None)
 
     def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:
-        call = InboundCall(place or Place(self._line), Lease(delivery))
+        call = InboundCall(place or Place(self._line), DeliveryHandle(delivery))
         try:
             record = get_only_record(decode_delivery(delivery, source))
             request, selector = _parse_call(record, source)
@@ -380,7 +380,7 @@ class CallReceiver:
             selector=selector,
             sender=sender,
             source=source,
-            lease=call.lease,
+            handle=call.handle,
             received_at=self._clock.monotonic(),
             reply_to=reply_to,
             accepts_stream=accepts_stream,
@@ -402,7 +402,7 @@ class CallReceiver:
 
     def _requeue(self, message: Message) -> None:
         """Return an unclaimed call to its queue."""
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         self._metrics.count("requeued:not-ready")
         # A requeue sets `redelivered`, which `_serve_without_caller` takes as a sign that the call may have started.
         needs_republish = not (message.request.call.needs_grant or delivery.redelivered)
@@ -414,7 +414,7 @@ class CallReceiver:
     def _try_republish(self, message: Message, release: Release) -> bool:
         """Put a call that has no caller at the end of its queue. Return False if the broker accepts no messages."""
         request = message.request
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         remaining_ms = self._context.get_remaining_ms(request, message.received_at)
         if is_expired(remaining_ms):
             return True

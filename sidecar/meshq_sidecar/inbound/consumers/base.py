@@ -1,8 +1,8 @@
 """Holds the messages that one consumer has fetched, and runs each in a task of its own.
 
-Each fetched message has a `Lease`, which wraps its delivery. The message is *waiting* until it goes to the app or is
-being settled, and then *active*. Only waiting messages can be requeued. A redelivery or a duplicate is recognized by its
-*fingerprint*, and joins the existing lease instead of running again.
+Each fetched message has a `DeliveryHandle`, which wraps its delivery. The message is *waiting* until it goes to the app
+or is being settled, and then *active*. Only waiting messages can be requeued. A redelivery or a duplicate is recognized
+by its *fingerprint*, and joins the existing handle instead of running again.
 
 A consumer *yields* by leaving its queue to other instances for a moment (docs/internals/routing.md).
 """
@@ -18,7 +18,7 @@ from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.prefetch import Prefetch
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import DecodedRequest, build_message, decode_or_settle, normalize_request
-from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -37,9 +37,9 @@ class QueueConsumer(ABC):
         """Delivers and settles one message. None while the consumer is stopped."""
         self._memory = context.admission.memory
         self._subscription: ConsumerHandle | None = None
-        self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
+        self._held: dict[DeliveryHandle, tuple[Message, asyncio.Task[None] | None]] = {}
         """The unsettled messages, in arrival order, each with its task. During a handover, a waiting one has none."""
-        self._by_fingerprint: dict[int, Lease] = {}
+        self._by_fingerprint: dict[int, DeliveryHandle] = {}
         self._is_yielding = False
         self._balancing_tasks = BackgroundTasks()
         """The task, if any, in which a subclass decides when to yield."""
@@ -66,7 +66,7 @@ class QueueConsumer(ABC):
         self.reconcile()
 
     def list_waiting(self) -> list[Message]:
-        return [message for message, _ in self._held.values() if not message.lease.is_active]
+        return [message for message, _ in self._held.values() if not message.handle.is_active]
 
     async def wait_until_idle(self) -> None:
         while tasks := self._list_unfinished_tasks():
@@ -147,7 +147,7 @@ class QueueConsumer(ABC):
         """Accept or requeue a request, unless it duplicates a known message."""
         context = self._context
         request = normalize_request(context, delivery, decoded.request)
-        lease = Lease(
+        handle = DeliveryHandle(
             delivery=delivery,
             attempt_key=request.attempt_key,
             fingerprint=get_fingerprint(self.source.queue, delivery, request.attempt_key),
@@ -155,38 +155,38 @@ class QueueConsumer(ABC):
             settled=self._settled,
             on_inactive=self._on_message_inactive,
         )
-        if delivery.redelivered and self._try_resume_lease(lease):
+        if delivery.redelivered and self._try_adopt_redelivery(handle):
             return
-        if self._try_absorb_copy(lease):
+        if self._try_absorb_copy(handle):
             context.metrics.count("copy_dropped")
             return
-        if lease.is_unique:
-            self._by_fingerprint[lease.fingerprint] = lease
-        message = build_message(context, self.source, lease, request, decoded.selector)
-        self._held[lease] = message, None
+        if handle.is_unique:
+            self._by_fingerprint[handle.fingerprint] = handle
+        message = build_message(context, self.source, handle, request, decoded.selector)
+        self._held[handle] = message, None
         if can_accept:
             self._accept(message)
         else:
             self._requeue(message)
 
-    def _try_resume_lease(self, lease: Lease) -> bool:
-        """Hand a redelivery to the lease that has started its message. Return whether there is one."""
+    def _try_adopt_redelivery(self, handle: DeliveryHandle) -> bool:
+        """Pass a redelivery to the handle that has started its message. Return whether there is one."""
         self._context.metrics.count("redelivered")
         is_resumed = False
-        disconnected = [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]
+        disconnected = [message for message, _ in self._held.values() if not message.handle.delivery.can_settle]
         for message in disconnected:
-            if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
+            if not message.handle.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
                 self._requeue(message)
             elif not is_resumed:
-                is_resumed = message.lease.adopt(lease, is_ordered=self.source.ordered)
+                is_resumed = message.handle.adopt(handle, is_ordered=self.source.ordered)
         return is_resumed
 
-    def _try_absorb_copy(self, lease: Lease) -> bool:
-        """Acknowledge the copy of a settled message, or hand that of a held one to its lease. Return whether it is one."""
-        if lease.ack_if_settled():
+    def _try_absorb_copy(self, handle: DeliveryHandle) -> bool:
+        """Acknowledge a settled message's copy, or pass a held message's to its handle. Return whether it is a copy."""
+        if handle.ack_if_settled():
             return True
-        original = self._by_fingerprint.get(lease.fingerprint)
-        return original is not None and original.adopt(lease, is_ordered=self.source.ordered)
+        original = self._by_fingerprint.get(handle.fingerprint)
+        return original is not None and original.adopt(handle, is_ordered=self.source.ordered)
 
     @abstractmethod
     def _accept(self, message: Message) -> None:
@@ -198,40 +198,40 @@ class QueueConsumer(ABC):
 
     # --- running ------------------------------------------------------------------------------------------------------
 
-    def _start(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
-        task = asyncio.get_running_loop().create_task(self._run(message, handle), name="deliver a message")
-        self._held[message.lease] = message, task
+    def _start(self, message: Message, process: Callable[[Message], Awaitable[object]]) -> None:
+        task = asyncio.get_running_loop().create_task(self._run(message, process), name="deliver a message")
+        self._held[message.handle] = message, task
 
-    async def _run(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
+    async def _run(self, message: Message, process: Callable[[Message], Awaitable[object]]) -> None:
         try:
-            await handle(message)
+            await process(message)
         except asyncio.CancelledError:  # not raised again: the task would keep the traceback, and so the body, alive
             return
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error, message)
-        self._remove(message.lease)
+            self._context.settlement.dead_letter_undecodable(message.handle.delivery, message.source, error, message)
+        self._remove(message.handle)
         self._on_message_inactive()
 
-    def _remove(self, lease: Lease) -> None:
-        self._held.pop(lease, None)
-        lease.requeue_later_copies()
-        if self._by_fingerprint.get(lease.fingerprint) is lease:
-            del self._by_fingerprint[lease.fingerprint]
+    def _remove(self, handle: DeliveryHandle) -> None:
+        self._held.pop(handle, None)
+        handle.requeue_later_copies()
+        if self._by_fingerprint.get(handle.fingerprint) is handle:
+            del self._by_fingerprint[handle.fingerprint]
 
     def _cancel_task(self, message: Message) -> None:
-        _, task = self._held[message.lease]
+        _, task = self._held[message.handle]
         if task is not None:
             task.cancel()
-            self._held[message.lease] = message, None
+            self._held[message.handle] = message, None
 
     def _requeue(self, message: Message) -> None:
         """Return a waiting message to its queue, if necessary by republishing it. This does not count as an attempt."""
         self._cancel_task(message)
-        self._remove(message.lease)
+        self._remove(message.handle)
         if not self._context.settlement.try_requeue(message):
-            message.lease.activate()
+            message.handle.activate()
             self._start(message, self._republish)
 
     async def _republish(self, message: Message) -> None:
         await self._context.settlement.republish(message, message.request)
-        message.lease.ack()
+        message.handle.ack()

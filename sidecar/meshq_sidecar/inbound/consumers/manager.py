@@ -16,7 +16,7 @@ from meshq_sidecar.inbound.consumers.ordered import OrderedConsumer
 from meshq_sidecar.inbound.consumers.results import ResultConsumer
 from meshq_sidecar.inbound.consumers.shared import SharedConsumer
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.lease import SettledMessages
+from meshq_sidecar.inbound.delivery_handle import SettledMessages
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.peers import get_queue_id
 from meshq_sidecar.inbound.queue_source import QueueSource

@@ -20,7 +20,7 @@ from meshq.messaging.ordering import KeyLocks
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.consumers.base import YIELD_SECONDS, QueueConsumer
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.lease import SettledMessages
+from meshq_sidecar.inbound.delivery_handle import SettledMessages
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -146,7 +146,7 @@ class OrderedConsumer(QueueConsumer):
         self._state = _State.CONSUMING
         for message, task in list(self._held.values()):
             if task is None:
-                message.lease.may_have_checkpoint |= message.lease.was_active
+                message.handle.may_have_checkpoint |= message.handle.was_active
                 self._start_in_order(message)
 
     # --- partitions ---------------------------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ class OrderedConsumer(QueueConsumer):
 
     def _should_yield_partition(self) -> bool:
         oldest, _ = next(iter(self._held.values()))
-        if not (oldest.lease.lacks_store or self._context.peers.get(self.source).should_hand_over(oldest.selector)):
+        if not (oldest.handle.lacks_store or self._context.peers.get(self.source).should_hand_over(oldest.selector)):
             return False
         if self._is_blocked_by_oldest():
             return True
@@ -171,7 +171,7 @@ class OrderedConsumer(QueueConsumer):
         if not self._held:
             return False
         oldest, _ = next(iter(self._held.values()))
-        return not (oldest.lease.is_active or self._context.peers.get(self.source).may_take(oldest.selector, HEAVIER))
+        return not (oldest.handle.is_active or self._context.peers.get(self.source).may_take(oldest.selector, HEAVIER))
 
     async def _yield_partition(self) -> None:
         """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""

@@ -11,7 +11,7 @@ from meshq_sidecar.inbound.admission.memory import RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.consumers.shared import SharedConsumer
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import DecodedRequest, Results, build_message, decode_or_settle
-from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.unreported import report_dead_letter
@@ -66,12 +66,12 @@ class ResultConsumer(SharedConsumer):
         """Store the results of jobs that this service has sent, and settle their delivery."""
         attempt_key = results[0].id, 0, 0, 0  # a result has neither attempts nor replays
         fingerprint = get_fingerprint(self.source.queue, delivery, attempt_key)
-        lease = Lease(delivery, attempt_key, fingerprint, settled=self._settled)
+        handle = DeliveryHandle(delivery, attempt_key, fingerprint, settled=self._settled)
         try:
             async with self._fingerprint_locks.hold(
                 fingerprint
             ):  # a copy or a redelivery waits for the original's outcome
-                if lease.ack_if_settled():
+                if handle.ack_if_settled():
                     return
                 receiving = [self._receive_result(delivery, result) for result in results]
                 # One error must not orphan the others.
@@ -80,7 +80,7 @@ class ResultConsumer(SharedConsumer):
                     if isinstance(outcome, BaseException):
                         raise outcome
                 if all(outcomes):
-                    lease.ack()
+                    handle.ack()
         except asyncio.CancelledError:
             delivery.requeue()
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
@@ -98,7 +98,9 @@ class ResultConsumer(SharedConsumer):
         if fingerprint in self._settled:
             context.metrics.count("copy_dropped")
             return True
-        message = build_message(context, self.source, Lease(delivery, callback.attempt_key), callback, selector=None)
+        message = build_message(
+            context, self.source, DeliveryHandle(delivery, callback.attempt_key), callback, selector=None
+        )
         await context.settlement.republish(message, callback, queue=callbacks_queue(context.identity.service))
         if not callback.durable.may_recur:
             self._settled.add(fingerprint)

@@ -11,7 +11,7 @@ from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH
 from meshq_sidecar.inbound.admission.prefetch import Prefetch
 from meshq_sidecar.inbound.consumers.base import YIELD_SECONDS, QueueConsumer
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.lease import SettledMessages
+from meshq_sidecar.inbound.delivery_handle import SettledMessages
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -50,7 +50,7 @@ class SharedConsumer(QueueConsumer):
         waiting = self.list_waiting()
         if self._should_consume():  # a message that has its slot is only waiting for Redis, and is about to start
             starting = self._context.admission.list_admitted()
-            waiting = [message for message in waiting if message.lease not in starting]
+            waiting = [message for message in waiting if message.handle not in starting]
         if new_prefetch.generation != self._prefetch.generation:  # they might wait behind slow or parked jobs
             return waiting
         active_count = len(self._held) - len(waiting)

@@ -25,8 +25,8 @@ from meshq.messaging.jobs import build_deferral
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import DecodedRequest, build_message, decode_or_settle
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.held.lanes import Lanes, LimitedJob, Rank
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -165,7 +165,7 @@ class HeldQueue:
             error = DecodeError(f"unexpected message from user {delivery.user_id!r} among the held jobs")
             context.settlement.dead_letter_undecodable(delivery, self._source, error)
             return None
-        return build_message(context, self._source, Lease(delivery, request.attempt_key), request, selector)
+        return build_message(context, self._source, DeliveryHandle(delivery, request.attempt_key), request, selector)
 
     def _has_own_work_queue(self, request: Request) -> bool:
         held = request.durable.held if request.is_durable else None
@@ -177,9 +177,9 @@ class HeldQueue:
         held = options.held
         assert held is not None
         return LimitedJob(
-            delivery=message.lease.delivery,
+            delivery=message.handle.delivery,
             digest=digest,
-            size_bytes=len(message.lease.delivery.body),
+            size_bytes=len(message.handle.delivery.body),
             held_at=message.received_at,
             id=request.id,
             caller=message.sender.name,
@@ -245,7 +245,7 @@ class HeldQueue:
             await asyncio.wait([fetch], timeout=FETCH_TIMEOUT_SECONDS)
         except asyncio.CancelledError:
             if fetch.done():
-                fetch.result().lease.delivery.requeue()
+                fetch.result().handle.delivery.requeue()
             raise
         if fetch.done():
             return fetch.result()
@@ -259,9 +259,9 @@ class HeldQueue:
         try:
             await self._context.settlement.republish(message, request, move.delay_seconds, move.queue, move.priority)
         except BaseException:
-            message.lease.delivery.requeue()
+            message.handle.delivery.requeue()
             raise
-        message.lease.delivery.ack()
+        message.handle.delivery.ack()
         if move.delay_seconds and message.reply_to:  # the record does not show this delay, so the job could seem lost
             with suppress(StoreUnavailableError):
                 service = self._context.identity.service

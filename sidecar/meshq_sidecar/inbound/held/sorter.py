@@ -17,9 +17,9 @@ from meshq.interfaces import Delivery
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import DecodedRequest, build_message, decode_or_settle, normalize_request
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle, SettledMessages
 from meshq_sidecar.inbound.held.queue import PREFETCH, HeldQueue
 from meshq_sidecar.inbound.held.window import MAX_WINDOW, WINDOW_SECONDS, WakeWindow
-from meshq_sidecar.inbound.lease import Lease, SettledMessages
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 
@@ -196,8 +196,8 @@ class BacklogSorter:
         if not isinstance(decoded, DecodedRequest):
             return
         request = normalize_request(context, delivery, decoded.request)
-        lease = Lease(delivery, request.attempt_key, settled=self._settled)
-        message = build_message(context, source, lease, request, decoded.selector)
+        handle = DeliveryHandle(delivery, request.attempt_key, settled=self._settled)
+        message = build_message(context, source, handle, request, decoded.selector)
         held = request.durable.held
         is_woken = held is not None and held.reservation != "" and held.queue == source.queue
         # A woken job that an instance has deferred returns with its own priority, and would starve behind later wakes.
@@ -212,7 +212,7 @@ class BacklogSorter:
 
     async def _settle(self, message: Message, batch: _Batch, *, must_return: bool) -> None:
         settlement = self._context.settlement
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         try:
             await batch.unsubscribed_event.wait()  # or the broker would replace each settled message
             if not must_return:

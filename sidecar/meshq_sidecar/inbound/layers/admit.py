@@ -28,7 +28,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
                 backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)
                 return Attempt(request, backoff, waits_for="the other messages that were running during a crash")
             await slot.waiter
-        is_disconnected = not message.lease.delivery.can_settle  # another instance may have the message by now
+        is_disconnected = not message.handle.delivery.can_settle  # another instance may have the message by now
         if is_disconnected or not slot.is_granted:
             return Attempt(request, Requeue())
         is_last_retry = request.attempt > 1 and request.counted_attempts >= context.policy.retry_policy.attempts
@@ -55,8 +55,8 @@ async def _stays_behind_other_suspect(context: InboundContext, waiter: asyncio.F
 
 def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
     """Mark the message as active: a pause or a drain now waits for the attempt instead of requeueing the message."""
-    message.lease.activate()
-    message.lease.has_started = True
+    message.handle.activate()
+    message.handle.has_started = True
     return inner(message)
 
 

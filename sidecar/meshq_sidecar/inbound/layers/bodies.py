@@ -162,7 +162,7 @@ class StoredBodies:
         attempt = await inner(replace(message, accepts_stream=bool(message.reply_to)))
         response = attempt.outcome
         if isinstance(response, HttpResponse) and response.stream is not None:
-            message.lease.abort = response.stream.cancel
+            message.handle.abort = response.stream.cancel
             headers_received_at = self._clock.monotonic()
             attempt.outcome = await self._read_response(message, attempt, response, response.stream)
             attempt.duration_seconds += self._clock.monotonic() - headers_received_at

@@ -57,7 +57,7 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
 
 def _explain_404(message: Message, decision: SendToDeadLetters) -> SendToDeadLetters:
     path = message.source.path
-    subscription = parse_subscription_name(message.lease.delivery.queue)
+    subscription = parse_subscription_name(message.handle.delivery.queue)
     if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
         return decision
     _, name = subscription

@@ -36,7 +36,7 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     if isinstance(result, Problem):
         raise ProblemError(result)
     if isinstance(result, StoredResponse):
-        context.admission.memory.reserve_response(message.lease.delivery, result.response)
+        context.admission.memory.reserve_response(message.handle.delivery, result.response)
         return Attempt(request, Completion(result.response), served_by=result.served_by)
     if result.retry_state:  # the checkpoint that the app returned from a failed attempt with this key
         message = replace(message, request=replace(request, retry_state=result.retry_state))
@@ -48,7 +48,7 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     if attempt.outcome is None or attempt.outcome.status is None:  # the app was not called, or has not responded
         guard.release(result.token)
     else:  # store the response before the sender gets it, so that a resubmission finds it
-        await guard.complete(result.token, attempt.outcome, message.lease.delivery)
+        await guard.complete(result.token, attempt.outcome, message.handle.delivery)
     return attempt
 
 

@@ -53,10 +53,10 @@ async def _try_reply(
     response: HttpResponse | Problem,
 ) -> bool:
     """Return whether the client expects a reply, and the broker has confirmed it."""
-    reply = message_format.encode_reply(request, message.lease.delivery.reply_to, response)
+    reply = message_format.encode_reply(request, message.handle.delivery.reply_to, response)
     if reply is None:
         return False
-    message.lease.activate()  # a pause or a drain must not requeue the message while its reply is published
+    message.handle.activate()  # a pause or a drain must not requeue the message while its reply is published
     outcome = await context.settlement.publish_reply(reply)
     if outcome is PublishOutcome.TOO_LARGE and isinstance(response, HttpResponse):
         problem = response_too_large(len(response.body), context.broker.max_message_bytes or 0)

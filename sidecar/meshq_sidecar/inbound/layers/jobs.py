@@ -2,8 +2,7 @@
 
 The broker can deliver several messages for one job, but the job has one *record* in Redis. Before an attempt, this
 process *claims* the record. That makes it the job's *holder* for `LEASE_MS`, and turns the other messages away. A
-*report* is a later write, which renews that lease, gives it up or records the outcome. The record's lease is unrelated
-to `Message.lease`, which wraps the AMQP delivery, and identifies the message here.
+*report* is a later write, which renews that lease, gives it up or records the outcome.
 
 A job passes three layers (middleware around `inner`): `hold` spans the message's stay in this instance, `watch` spans
 each attempt, and `claim` runs just before the app. `record_outcome` follows once the broker has confirmed the result.
@@ -70,7 +69,7 @@ from meshq.messaging.jobs import (
 )
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 logger = logging.getLogger(__name__)
@@ -125,7 +124,7 @@ class JobTracker:
         self._instance = identity.instance
         self._holder_id = token_hex(4)
         """Identifies this process in the records of the jobs that it has claimed."""
-        self._jobs: dict[Lease, TrackedJob] = {}
+        self._jobs: dict[DeliveryHandle, TrackedJob] = {}
         self._claimed: dict[tuple[str, str], TrackedJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
         self._waiting_since: dict[int, float] = {}
@@ -149,19 +148,19 @@ class JobTracker:
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
         job = TrackedJob(message)
-        self._jobs[message.lease] = job
+        self._jobs[message.handle] = job
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
             return await inner(message)
         finally:
-            del self._jobs[message.lease]
+            del self._jobs[message.handle]
             if job.lease_report is not None:
                 self._release(job, replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
 
     async def record_outcome(self, message: Message) -> None:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
-        if (job := self._jobs.get(message.lease)) is None:
+        if (job := self._jobs.get(message.handle)) is None:
             return
         unwritten = job.final_report
         job.lease_report = None
@@ -176,7 +175,7 @@ class JobTracker:
 
     async def watch(self, inner: Serve, message: Message) -> Attempt:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""
-        if (job := self._jobs.get(message.lease)) is None:
+        if (job := self._jobs.get(message.handle)) is None:
             return await inner(message)
         job.message = message
         job.task = asyncio.current_task()
@@ -207,7 +206,7 @@ class JobTracker:
     async def _reconsider_dead_letter(self, job: TrackedJob, attempt: Attempt) -> None:
         """Change the decision if the record shows that the message is a copy, or has just been cancelled."""
         message = job.message
-        message.lease.activate()
+        message.handle.activate()
         try:
             record = await self._read_record(message)
         except StoreUnavailableError:
@@ -249,7 +248,7 @@ class JobTracker:
         Raises:
             StoreUnavailableError: The job must wait for its record.
         """
-        if (job := self._jobs.get(message.lease)) is None:
+        if (job := self._jobs.get(message.handle)) is None:
             return await inner(message)
         request = message.request
         caller = message.sender.name
@@ -296,7 +295,7 @@ class JobTracker:
         """Give up a claim that has got no reply. It may have been granted, and must not look like a crash."""
         message = job.message
         # After a redelivery, only the record may know the attempt number.
-        last_attempt = None if message.lease.delivery.redelivered else message.request.attempt - 1
+        last_attempt = None if message.handle.delivery.redelivered else message.request.attempt - 1
         self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt))
 
     async def _continue_from_record(
@@ -314,7 +313,7 @@ class JobTracker:
 
     async def try_turn_away(self, message: Message) -> Attempt | None:
         """Turn a message away as `claim` would, without claiming it, or return None. Raises `StoreUnavailableError`."""
-        if (job := self._jobs.get(message.lease)) is None:
+        if (job := self._jobs.get(message.handle)) is None:
             return None
         request = message.request
         record = await self._read_record(message)
@@ -338,7 +337,7 @@ class JobTracker:
 
     async def cancel_purged(self, inner: Serve, message: Message) -> Attempt:
         """Cancel a job whose message was purged, unless the message may be only a copy. `claim` then decides."""
-        job = self._jobs[message.lease]
+        job = self._jobs[message.handle]
         request = message.request
         record = await self._read_record(message)
         if record is not None and (record.replays > request.replays or record.submission != request.durable.submission):
@@ -358,7 +357,7 @@ class JobTracker:
 
     async def _record_limit(self, message: Message, limit: str, delay_seconds: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
-        update = build_deferral(message.request, message.lease.delivery.queue, limit)
+        update = build_deferral(message.request, message.handle.delivery.queue, limit)
         enters_delay_queue = delay_seconds > 0 and not message.source.ordered
         due_ms = self._clock.mesh_ms() + delay_seconds * 1000 if enters_delay_queue else 0
         await self._updates.submit(message.sender.name, (message.request.id, replace(update, due_ms=due_ms)))
@@ -401,9 +400,9 @@ class JobTracker:
         A redelivered job waits here for one lease period, and so keeps its position and its delivery count. It
         occupies the prefetch meanwhile, so the period does not start again if the job is requeued and comes back.
         """
-        if not (isinstance(decision, RetryAfterDelay) and message.lease.delivery.redelivered):
+        if not (isinstance(decision, RetryAfterDelay) and message.handle.delivery.redelivered):
             return Attempt(request, decision)
-        waiting_since = self._waiting_since.setdefault(message.lease.fingerprint, message.received_at)
+        waiting_since = self._waiting_since.setdefault(message.handle.fingerprint, message.received_at)
         if len(self._waiting_since) > MAX_REMEMBERED_WAITS:
             del self._waiting_since[next(iter(self._waiting_since))]
         has_time = self._clock.monotonic() < waiting_since + LEASE_MS / 1000
@@ -578,22 +577,22 @@ class JobTracker:
             request = job.message.request
             records = await read
             record = None if records is None else records.get(request.id)
-            if record is None or job.message.lease not in self._jobs:
+            if record is None or job.message.handle not in self._jobs:
                 continue
             if isinstance(self._react_to_record(job, request, record), CancelRequest):
                 self._interrupt(job, request)
 
     def _interrupt(self, job: TrackedJob, request: Request) -> None:
         """Abort the request to the app if the job is running, and otherwise end the job's wait."""
-        lease = job.message.lease
-        if lease.is_active:
-            lease.abort()
+        handle = job.message.handle
+        if handle.is_active:
+            handle.abort()
             if job.lease_report is not None and self._context.app_client.is_cancelled(request.id):
                 # The job keeps its slot until the app stops, but its outcome is already certain.
                 self._report_attempt(job, Attempt(request, CancelRequest()))
                 self._release(job, job.final_report)
         elif job.task is not None and not job.task.cancelling():
-            lease.activate()
+            handle.activate()
             job.is_interrupted = job.task.cancel()
 
 

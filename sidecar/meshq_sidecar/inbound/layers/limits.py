@@ -30,9 +30,9 @@ from meshq.core.job_limits import (
 from meshq.core.protocol.message import Held
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
 from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.jobs import JobTracker
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 MAX_BACKOFF_SECONDS = 30
@@ -60,8 +60,8 @@ class JobLimiter:
         self._context = context
         self._jobs = jobs
         self._dispatcher = dispatcher
-        self._permits: dict[Lease, _Permit] = {}
-        self._unused_reservations: set[Lease] = set()
+        self._permits: dict[DeliveryHandle, _Permit] = {}
+        self._unused_reservations: set[DeliveryHandle] = set()
         self._renewer: asyncio.Task[None] | None = None
 
     def return_reservation(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
@@ -70,12 +70,12 @@ class JobLimiter:
         return self._run_woken(inner, message) if held is not None and held.reservation else inner(message)
 
     async def _run_woken(self, inner: Serve, message: Message) -> Attempt:
-        self._unused_reservations.add(message.lease)
+        self._unused_reservations.add(message.handle)
         try:
             attempt = await inner(message)
-            is_unused = message.lease in self._unused_reservations
+            is_unused = message.handle in self._unused_reservations
         finally:
-            self._unused_reservations.discard(message.lease)
+            self._unused_reservations.discard(message.handle)
         decision = attempt.decision
         is_passed_on = isinstance(decision, Requeue) or (isinstance(decision, Forward) and not decision.delay_seconds)
         if is_unused and (attempt.waits_for or not is_passed_on):
@@ -114,7 +114,7 @@ class JobLimiter:
     def _choose_action(self, message: Message) -> AllowanceAction:
         if message.source.ordered:
             return AllowanceAction.TAKE_ORDERED
-        return AllowanceAction.TAKE_WOKEN if message.lease in self._unused_reservations else AllowanceAction.TAKE
+        return AllowanceAction.TAKE_WOKEN if message.handle in self._unused_reservations else AllowanceAction.TAKE
 
     def _build_permit(self, message: Message, action: AllowanceAction) -> _Permit:
         request = message.request
@@ -131,7 +131,7 @@ class JobLimiter:
         except (asyncio.CancelledError, StoreUnavailableError):  # the permit may have been granted
             self._release(permit)
             raise
-        self._unused_reservations.discard(message.lease)
+        self._unused_reservations.discard(message.handle)
         if refusal is not None:
             reason = next(item.description for item in permit.allowances if item.name == refusal.allowance)
             return await self._hold(message, reason)
@@ -139,13 +139,13 @@ class JobLimiter:
         if not permit.allowances:  # a rate limit has nothing to renew or release
             return await inner(message)
         permit.action = AllowanceAction.RENEW
-        self._permits[message.lease] = permit
+        self._permits[message.handle] = permit
         if self._renewer is None or self._renewer.done():
             self._renewer = self._context.tasks.start(self._renew_permits(), "renew permits")
         try:
             return await inner(message)
         finally:
-            self._release(self._permits.pop(message.lease))
+            self._release(self._permits.pop(message.handle))
 
     async def _hold(self, message: Message, reason: str) -> Attempt:
         """Move a job to the held queue. An ordered job polls instead, because it must not leave its queue."""
@@ -154,11 +154,11 @@ class JobLimiter:
             return await self._back_off(message, reason)
         if message.source.ordered:
             return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True), waits_for=reason)
-        return self._move_to_held_queue(message, message.lease.delivery.queue, reason, is_throttled=True)
+        return self._move_to_held_queue(message, message.handle.delivery.queue, reason, is_throttled=True)
 
     def _move_to_held_queue(self, message: Message, work_queue: str, reason: str, *, is_throttled: bool) -> Attempt:
         request = message.request
-        delivery = message.lease.delivery
+        delivery = message.handle.delivery
         earlier = request.durable.held
         held = Held(queue=work_queue, priority=delivery.priority if earlier is None else earlier.priority)
         forward = Forward(self._dispatcher.queue, is_throttled=is_throttled)
@@ -173,16 +173,16 @@ class JobLimiter:
 
     # --- the permits of running jobs ----------------------------------------------------------------------------------
 
-    def lend(self, lease: Lease) -> None:
+    def lend(self, handle: DeliveryHandle) -> None:
         """Let more deeply nested jobs use the permits of a job that waits for a child."""
-        permit = self._permits.get(lease)
+        permit = self._permits.get(handle)
         if permit is not None and permit.action is not AllowanceAction.LEND:
             permit.action = AllowanceAction.LEND
             self._write_in_background(permit)
 
-    async def try_resume(self, lease: Lease) -> bool:
+    async def try_resume(self, handle: DeliveryHandle) -> bool:
         """Take back a job's lent permits if they are free. If not, the job stays ahead of new ones until `lend`."""
-        permit = self._permits.get(lease)
+        permit = self._permits.get(handle)
         if permit is None or permit.action is AllowanceAction.RENEW:
             return True
         permit.action = AllowanceAction.RESUME

@@ -16,10 +16,10 @@ async def observe(context: InboundContext, inner: Serve, message: Message) -> At
     """Report the finished attempt, which also ends the span that `trace` has started under the same key."""
     attempt = await inner(message)
     record = AttemptRecord(
-        span_key=message.call or message.lease,
+        span_key=message.call or message.handle,
         request=attempt.request,
         source=message.source,
-        delivery_queue=message.lease.delivery.queue,
+        delivery_queue=message.handle.delivery.queue,
         sender=message.sender,
         received_at=message.received_at,
         started_at=attempt.started_at,
@@ -35,7 +35,7 @@ async def observe(context: InboundContext, inner: Serve, message: Message) -> At
 
 async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
     """Start the attempt's span, and pass its context to the app. The attempt's record ends the span."""
-    span_key = message.call or message.lease  # any object that all copies of this `Message` share
+    span_key = message.call or message.handle  # any object that all copies of this `Message` share
     request = tracer.start_attempt(span_key, message.request, message.source.topic, message.received_at)
     attempt = await inner(replace(message, request=request))
     # Restore the request without this span's trace context, so that a retry does not become the span's child.

@@ -81,14 +81,14 @@ class OrderedRetries:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
         if message.backoff_seconds:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
-        is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
-        if message.lease.may_have_checkpoint or is_from_other_major:
+        is_from_other_major = message.request.durable.hops > 0 and not message.handle.was_active
+        if message.handle.may_have_checkpoint or is_from_other_major:
             # A job's record has its attempts too, and the job waits for that.
             is_event = bool(message.request.event)
             if not (is_event and self._context.outages.should_await_checkpoints):
                 message = await self._wait_for_checkpoint(message)
             if is_event and self._should_wait_for_store():
-                message.lease.lacks_store = True
+                message.handle.lacks_store = True
                 return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
         prior_attempts = message.request.counted_attempts - 1
         if prior_attempts >= max(DELIVERY_LIMIT, self._context.policy.retry_policy.attempts):
@@ -185,12 +185,12 @@ class OrderedRetries:
 
 
 def _is_repeated(message: Message) -> bool:
-    return message.request.attempt > 1 or message.lease.delivery.redelivered
+    return message.request.attempt > 1 or message.handle.delivery.redelivered
 
 
 def _get_name(message: Message) -> str:
-    queue = message.lease.delivery.queue
+    queue = message.handle.delivery.queue
     if message.source.holds_jobs and message.request.is_job:  # it can move to the queue of another major version
         queue = f"meshq.{get_topic_service(message.source.topic)}.key"
-    attempt_key = ":".join(str(part) for part in message.lease.attempt_key)
+    attempt_key = ":".join(str(part) for part in message.handle.attempt_key)
     return f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"

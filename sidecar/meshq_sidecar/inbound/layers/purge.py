@@ -38,7 +38,7 @@ async def wait_for_backoff(context: InboundContext, message: Message, seconds: f
 
 
 def _is_purged(context: InboundContext, message: Message) -> bool:
-    watermark_ms = context.policy.get_purge_watermark(message.lease.delivery.queue)
+    watermark_ms = context.policy.get_purge_watermark(message.handle.delivery.queue)
     if watermark_ms is None:
         return False
     # The acceptance is later than the arrival if a delayed job's body had to be uploaded first.

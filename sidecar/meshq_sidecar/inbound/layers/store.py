@@ -22,12 +22,12 @@ async def wait_for_store(context: InboundContext, inner: Serve, message: Message
     The pause lets a message keep its position through a reconnection. It also occupies the prefetch, which limits how
     fast a backlog circulates.
     """
-    message.lease.lacks_store = False
+    message.handle.lacks_store = False
     with suppress(StoreUnavailableError):
         return await inner(message)
     context.metrics.count("store_unavailable")
     if message.source.ordered:  # it must stay in its queue, so its consumer hands the whole partition over
-        message.lease.lacks_store = True
+        message.handle.lacks_store = True
         return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
     await asyncio.sleep(STORE_RETRY_SECONDS)
     with suppress(StoreUnavailableError):

@@ -26,7 +26,7 @@ async def split(context: InboundContext, splitter: EventSplitter, inner: Serve, 
 
 def limit_deliveries(inner: Serve, message: Message) -> Awaitable[Attempt]:
     """Dead-letter a message that keeps crashing its consumers. A subscription's queue does not do that itself."""
-    delivery = message.lease.delivery
+    delivery = message.handle.delivery
     if delivery.redelivered and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
         detail = f"the message was delivered {DELIVERY_LIMIT} times without an outcome"
         return end_early(Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)))

@@ -1,10 +1,8 @@
 """This instance's hold on a message, which survives a reconnection to the broker.
 
 The same message can arrive twice: as a *redelivery* after a lost connection, or as a *copy* from a publisher that
-missed its confirm. Both have the original's fingerprint. If the original is still here, its lease takes over the new
+missed its confirm. Both have the original's fingerprint. If the original is still here, its handle takes over the new
 delivery (`adopt`). If the original is settled, the new delivery is only acknowledged (`ack_if_settled`).
-
-This lease is local to the process, and does not expire.
 """
 
 import asyncio
@@ -66,18 +64,18 @@ def get_fingerprint(queue: str, delivery: Delivery, attempt_key: AttemptKey) -> 
     return hash((queue, attempt_key, delivery.user_id, delivery.reply_to, hash_content(delivery)))
 
 
-class Lease:
+class DeliveryHandle:
     """A delivery that a redelivery or a copy can replace, so that neither repeats work.
 
-    Until a lease is active, its consumer may cancel the message's task at any time, and requeue the message. The lease of
-    a request-reply call has only a delivery, because its caller tells the copies apart.
+    Until a handle is active, its consumer may cancel the message's task at any time, and requeue the message. The
+    handle of a request-reply call has only a delivery, because its caller tells the copies apart.
 
     Args:
         delivery: The message's first delivery to this instance.
         attempt_key: Identifies the message as delivered.
         fingerprint: The result of `get_fingerprint`.
         is_unique: Whether an identical message can only be a copy, made by a publisher that got no confirm.
-        settled: The messages whose leases have ended.
+        settled: The messages whose handles have ended.
         on_inactive: Called when the message can be requeued again.
     """
 
@@ -161,14 +159,14 @@ class Lease:
         return copies
 
     def ack_if_settled(self) -> bool:
-        """Acknowledge a message that an earlier lease has settled. Return whether this is one."""
+        """Acknowledge a message that an earlier handle has settled. Return whether this is one."""
         was_ack_lost = self.delivery.redelivered and self._settled.take_lost_ack(self.fingerprint)
         is_settled = was_ack_lost or self.fingerprint in self._settled
         if is_settled:
             self.ack()
         return is_settled
 
-    def adopt(self, other: "Lease", *, is_ordered: bool) -> bool:
+    def adopt(self, other: "DeliveryHandle", *, is_ordered: bool) -> bool:
         """Take over the delivery of `other` if it is this message's redelivery or copy. Return whether it is."""
         is_redelivery = other.delivery.redelivered and not self.delivery.can_settle
         if self.fingerprint != other.fingerprint or not (self.is_unique or is_redelivery):
