@@ -62,7 +62,7 @@ async def fill_history(store: RedisStore, scenario: Scenario, job_ids: Sequence[
         instance="ocr-7d9f8b6c54-k3m2q-a1b2c3",
         version="1.4.2",
         attempt=1,
-        claimed_ms=now_ms,
+        acquired_ms=now_ms,
         status=200,
     )
     for service in range(scenario.services):

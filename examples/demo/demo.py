@@ -23,9 +23,9 @@ say = console.print
 FAST, WAITED, FAILED = "[green]▪[/]", "[yellow]o[/]", "[red]x[/]"
 
 
-def require(condition: object, claim: str) -> None:
+def require(condition: object, expectation: str) -> None:
     if not condition:
-        raise DemoError(f"meshq was expected to {claim}, but did not")
+        raise DemoError(f"meshq was expected to {expectation}, but did not")
 
 
 def draw_call(call: Call) -> str:

@@ -36,7 +36,7 @@ ENVIRONMENT["SLOWDOWN"] = str(SLOWDOWN)
 
 
 class DemoError(Exception):
-    """The demo could not run, or meshq did not do what a scene claims."""
+    """The demo could not run, or meshq did not do what a scene describes."""
 
 
 async def request(port: int, operation: str, document: object = None) -> bytes:

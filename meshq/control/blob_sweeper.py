@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
-from meshq.core.delivery.claim_check import BlobKey
+from meshq.core.delivery.blob_keys import BlobKey
 from meshq.core.names import get_namespace
 from meshq.core.protocol.topology import get_queue_namespace
 from meshq.interfaces import QueueStats

@@ -269,7 +269,7 @@ def _find_descendants(ancestors: Sequence[Job], candidates: Sequence[Job]) -> li
     """Return the candidates that descend from any of `ancestors`, each once and with its depth."""
     # Reversed, because the stack below reverses the order again.
     tree = sorted(candidates, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
-    # A caller can claim any job as the parent. The key includes the caller, so that a child is found only if it
+    # A caller can name any job as the parent. The key includes the caller, so that a child is found only if it
     # was sent by the service that ran the parent.
     children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
     for child in tree:

@@ -61,7 +61,7 @@ from meshq.messaging.activator import Activator
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.directory import ServiceDirectory
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.full_backlogs import FullBacklog, ListBindings, read_full_backlogs
@@ -140,7 +140,7 @@ class ControlledMesh:
         self._reports_read_at = -inf
         self._reports_single_flight = SingleFlight(self._read_reports, RegistryUnavailableError)
         self._tasks = BackgroundTasks()
-        self._claim_check = ClaimCheck(SERVICE, blob_store)
+        self._body_store = BodyStore(SERVICE, blob_store)
         self._sender: Sender | None = None
         self._caller: Caller | None = None
         self._event_publisher: EventPublisher | None = None
@@ -171,7 +171,7 @@ class ControlledMesh:
             clock=self.clock,
             metrics=metrics,
             journal=journal,
-            claim_check=self._claim_check,
+            body_store=self._body_store,
             activate=activate,
         )
         self._sender = sender
@@ -204,7 +204,7 @@ class ControlledMesh:
             publish=replay,
             get_snapshot=self.registry_cache.fetch,
             list_queues=self._list_queues_or_empty,
-            claim_check=self._claim_check,
+            body_store=self._body_store,
             store=self._store,
         )
 
@@ -256,10 +256,10 @@ class ControlledMesh:
 
     def start_sweeping(self) -> None:
         """Periodically delete the expired message bodies that this API has put in the object store."""
-        if self._broker is not None and self._store is not None and self._claim_check.is_enabled:
+        if self._broker is not None and self._store is not None and self._body_store.is_enabled:
             sweeper = OperatorBlobSweeper(
                 service=SERVICE,
-                blob_store=self._claim_check.store,
+                blob_store=self._body_store.store,
                 get_queue_stats=self._broker.stats,
                 store=self._store,
                 clock=self.clock,
@@ -277,7 +277,7 @@ class ControlledMesh:
             self.registry_cache.on_poll = noop
             await self.scheduler.close()
         await self._tasks.close()
-        await self._claim_check.close()
+        await self._body_store.close()
         if self.scaling_sampler is not None:
             await self.scaling_sampler.close()
         if self._broker is not None:
@@ -383,7 +383,7 @@ class ControlledMesh:
             publisher=self._sender.publisher,
             registry_cache=self.registry_cache,
             store=self.store,
-            claim_check=self._claim_check,
+            body_store=self._body_store,
             clock=self.clock,
             started_ms=started_ms,
         )

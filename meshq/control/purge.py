@@ -22,7 +22,7 @@ from typing import Any
 from meshq.control.errors import UnavailableError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
-from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.delivery.blob_keys import BlobKey, BlobKind
 from meshq.core.jobs import CANCELLED_BY_PURGE, UNFINISHED_STATES, JobQuery, JobRecord, JobState, describe_gaps
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Request
@@ -43,7 +43,7 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.jobs import cancel_jobs, iter_job_pages, record_purged
 from meshq.messaging.publisher import Publisher, RetryWindow
 
@@ -110,7 +110,7 @@ class Purge:
     publisher: Publisher
     registry_cache: RegistryCache
     store: Store
-    claim_check: ClaimCheck
+    body_store: BodyStore
     clock: Clock
     started_ms: int
     _removed_by_queue: Counter[str] = field(default_factory=Counter)
@@ -313,7 +313,7 @@ class Purge:
         if call.blob is not None:
             with suppress(ValueError):  # not a key that meshq wrote
                 if BlobKey.parse(call.blob.key).belongs_to(call.caller, BlobKind.CALL, self.service, call.id):
-                    await self.claim_check.delete(call.blob.key)
+                    await self.body_store.delete(call.blob.key)
 
 
 def _is_reply_queue_key(key: str) -> bool:

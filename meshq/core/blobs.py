@@ -1,4 +1,4 @@
-"""References to bodies in the object store (the claim check pattern), and the syntax of MESHQ_BLOB_URL."""
+"""References to bodies in the object store, and the syntax of MESHQ_BLOB_URL."""
 
 import re
 from typing import Annotated, NamedTuple

@@ -1,9 +1,9 @@
 """The commands that change a `JobRecord`, and the decision whether a job may start.
 
-A job normally gets an `Accept`, and then for each attempt a `Claim` followed by `Report`s. The broker can deliver
-several copies of a job's message, so a claim takes a *lease* on the record, which keeps other copies from starting. The
-process with the lease is the *holder*. A finished job is *restarted* by a dead-letter replay, or by a new *submission*:
-the caller sends the job again with the same idempotency key.
+A job normally gets an `Accept`, and then for each attempt an `Acquire` followed by `Report`s. The broker can deliver
+several copies of a job's message, so `Acquire` takes a *lease* on the record, which keeps other copies from starting.
+The process with the lease is the *holder*. A finished job is *restarted* by a dead-letter replay, or by a new
+*submission*: the caller sends the job again with the same idempotency key.
 
 `lease_until_ms` is 0 if there is no holder. A time in the past means that the holder has stopped renewing its lease.
 
@@ -70,20 +70,20 @@ class Accept(_MessageCommand, frozen=True, kw_only=True):
     parent: str = ""
 
 
-class Claim(_MessageCommand, frozen=True, kw_only=True):
+class Acquire(_MessageCommand, frozen=True, kw_only=True):
     """An instance asks for the lease, to start an attempt."""
 
     instance: str
     version: str = ""
     holder: str
-    claimed_ms: int
+    acquired_ms: int
     lease_until_ms: int
     attempt: int
     """The attempt according to the message. The record may assign a higher number."""
     is_alone: bool = False
 
     def to_report(self) -> "Report":
-        """Return the report that the claimed attempt is running."""
+        """Return the report that this command's attempt is running."""
         return Report(
             state=JobState.RUNNING,
             created_ms=self.created_ms,
@@ -94,7 +94,7 @@ class Claim(_MessageCommand, frozen=True, kw_only=True):
             instance=self.instance,
             version=self.version,
             holder=self.holder,
-            claimed_ms=self.claimed_ms,
+            acquired_ms=self.acquired_ms,
             lease_until_ms=self.lease_until_ms,
             attempt=self.attempt,
             is_alone=self.is_alone,
@@ -113,7 +113,7 @@ class Report(_MessageCommand, frozen=True, kw_only=True):
     instance: str = ""
     version: str = ""
     holder: str = ""
-    claimed_ms: int = 0
+    acquired_ms: int = 0
     lease_until_ms: int = 0
     is_alone: bool = False
     has_children: bool = False
@@ -155,7 +155,7 @@ class Miss(_Command, frozen=True):
     """The job is in no queue. A sidecar may have its message, and that sidecar's next command resets the count."""
 
 
-JobUpdate = Accept | Claim | Report | Cancel | Defer | Read | Miss
+JobUpdate = Accept | Acquire | Report | Cancel | Defer | Read | Miss
 
 
 def list_cancelled_parents(records: Mapping[str, JobRecord], updates: Mapping[str, JobUpdate]) -> list[str]:
@@ -179,10 +179,10 @@ class StartDecision(Enum):
     CANCELLED = "cancelled"
 
 
-def decide_start(stored: JobRecord | None, update: Claim | Report, attempt: int, now_ms: int) -> StartDecision:
+def decide_start(stored: JobRecord | None, update: Acquire | Report, attempt: int, now_ms: int) -> StartDecision:
     """Decide whether the writer of `update` may run its copy of the job's message, which is for attempt `attempt`.
 
-    The store grants a `Claim` exactly if this returns START. tests/property/core/test_job_claims.py checks that.
+    The store grants an `Acquire` exactly if this returns START. tests/property/core/test_job_leases.py checks that.
     """
     if stored is None or _is_restart(stored, update, now_ms):
         return StartDecision.START
@@ -211,11 +211,11 @@ def _is_restart(stored: JobRecord, update: _MessageCommand, now_ms: int) -> bool
     if not stored.is_finished or not _is_new_submission(stored, update):
         return False
     if stored.state == JobState.FAILED:
-        tolerance_ms = CLOCK_TOLERANCE_MS if isinstance(update, Claim) else 0
+        tolerance_ms = CLOCK_TOLERANCE_MS if isinstance(update, Acquire) else 0
         return update.replays > 0 or update.created_ms + tolerance_ms >= stored.finished_ms
     # After a success or a cancellation, submissions are duplicates until the idempotency key expires. The duplicate of
-    # a success gets the stored response and makes no claim, so a claim shows that the key has already gone.
-    if stored.state == JobState.SUCCEEDED and isinstance(update, Claim):
+    # a success gets the stored response and sends no `Acquire`, so an `Acquire` shows that the key has already gone.
+    if stored.state == JobState.SUCCEEDED and isinstance(update, Acquire):
         return update.created_ms >= stored.finished_ms
     return update.created_ms >= stored.finished_ms + KEY_TTL_MS
 

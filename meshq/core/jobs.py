@@ -72,7 +72,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     state: JobState = JobState.QUEUED
     """The state that was last reported. `get_state` returns the current one."""
     instance: str = ""
-    """The instance that last claimed the job."""
+    """The instance that last acquired the job's lease."""
     lease_until_ms: int = 0
     """Nonzero while `instance` runs the job or publishes its outcome. The instance renews this time."""
     cancelled_by: str = ""
@@ -99,12 +99,12 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     progress_message: str = ""
     replays: int = 0
     """How often the job was replayed from the dead-letter queue."""
-    claimed_ms: int = 0
-    """When `instance` claimed the job, which orders the reports of successive holders."""
+    acquired_ms: int = 0
+    """When `instance` acquired the lease, which orders the reports of successive holders."""
     holder: str = ""
     """The process that has the lease. An instance's name can outlive its process."""
     submission: str = ""
-    """The `DurableOptions.submission` of the message that was last claimed."""
+    """The `DurableOptions.submission` of the message for which the lease was last acquired."""
     is_alone: bool = False
     """Whether no other message could be blamed if the holder died now. Only then does a crash cost an attempt."""
     next_attempt: int = 0

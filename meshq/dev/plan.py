@@ -234,7 +234,7 @@ def make_plan(
         InvalidSettingsError: The file or the environment has conflicting settings. The error lists all of them.
     """
     sidecar_ports = _assign_sidecar_ports(mesh_file.apps)
-    port_claims = _collect_port_claims(mesh_file.apps, sidecar_ports, control_port)
+    port_uses = _collect_port_uses(mesh_file.apps, sidecar_ports, control_port)
     errors: list[SettingError] = []
     inherited_settings = sidecars.read_inherited_settings(environment, errors)
     blob_url = inherited_settings.setdefault("blob_url", (config_dir.absolute() / STATE_DIR_NAME / "blobs").as_uri())
@@ -244,10 +244,10 @@ def make_plan(
         highest_port = max(max(ports) for ports in sidecar_ports)
         admin_port = highest_port + REPLICA_PORT_STEP + 1  # as if it were the next sidecar
         gateway = PlannedGateway(gateway_config, _build_gateway_settings(mesh_file, inherited_settings, admin_port))
-        port_claims.append(("the gateway's admin port", admin_port))
-        port_claims += [(f"gateway: a listener in {mesh_file.gateway}", port) for port in gateway.urls_by_port]
+        port_uses.append(("the gateway's admin port", admin_port))
+        port_uses += [(f"gateway: a listener in {mesh_file.gateway}", port) for port in gateway.urls_by_port]
         errors += _check_gateway(mesh_file, gateway_config)
-    errors += _check_ports(mesh_file.apps, port_claims)
+    errors += _check_ports(mesh_file.apps, port_uses)
     errors += _check_instance_ids(mesh_file.apps)
     errors += _check_subscriptions(mesh_file)
     errors += _check_scaling(mesh_file.apps)
@@ -262,7 +262,7 @@ def make_plan(
         environment=environment,
         inherited_settings=inherited_settings,
         find_free_port=find_free_port,
-        taken_ports={port for _, port in port_claims},
+        taken_ports={port for _, port in port_uses},
     )
     replicas = planner.plan_all(sidecar_ports)
 
@@ -427,16 +427,16 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[str]:
         yield f"{app_name}/{seen_counts[app_name]}" if total_counts[app_name] > 1 else app_name
 
 
-def _collect_port_claims(
+def _collect_port_uses(
     apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int
 ) -> list[tuple[str, int]]:
     """Return (setting that requests the port, port number) for every port that the configuration fixes."""
-    claims = [("the control API (--control-port)", control_port)] if control_port else []
+    port_uses = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
-        claims += [
+        port_uses += [
             (format_location(app, index, key), port) for key, port in _iter_fixed_ports(app, sidecar_ports[index])
         ]
-    return claims
+    return port_uses
 
 
 def _iter_fixed_ports(app: App, sidecar_ports: list[int]) -> Iterable[tuple[str, int]]:
@@ -457,7 +457,7 @@ def _iter_fixed_ports(app: App, sidecar_ports: list[int]) -> Iterable[tuple[str,
         yield "port", app.port
 
 
-def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> Iterable[SettingError]:
+def _check_ports(apps: tuple[App, ...], port_uses: list[tuple[str, int]]) -> Iterable[SettingError]:
     for index, app in enumerate(apps):
         if app.port and app.scale is None and app.replicas > 1:
             yield SettingError(
@@ -466,7 +466,7 @@ def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> Iterab
                 "omit port, so that each replica gets a free port in $PORT",
             )
     owners_by_port: dict[int, list[str]] = defaultdict(list)
-    for owner, port in claims:
+    for owner, port in port_uses:
         owners_by_port[port].append(owner)
     for port, owners in sorted(owners_by_port.items()):
         if port > MAX_PORT:

@@ -192,7 +192,7 @@ class Gateway:
             reads_whole_mesh=True,
             memory=memory,
         )
-        self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
+        self.sidecar.caller.sender.body_store.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
         self._async_results = AsyncResults(self.sidecar.jobs_api.get_result_or_events, self.sidecar.signing_keys)
         create_client = partial(
             Client,

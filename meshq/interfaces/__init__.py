@@ -55,8 +55,8 @@ from meshq.interfaces.registry import (
 )
 from meshq.interfaces.spool import Spool, SpoolOutcome, SpoolRecord
 from meshq.interfaces.store import (
-    ClaimState,
-    IdempotencyClaim,
+    KeyLookup,
+    KeyState,
     RequestRecord,
     Store,
     StoreFullError,
@@ -78,7 +78,6 @@ __all__ = [
     "BrokerState",
     "BrokerUnavailableError",
     "BrowseResult",
-    "ClaimState",
     "Clock",
     "ConsumerHandle",
     "Delivery",
@@ -87,7 +86,8 @@ __all__ = [
     "HttpExchange",
     "HttpHandler",
     "HttpServer",
-    "IdempotencyClaim",
+    "KeyLookup",
+    "KeyState",
     "Metrics",
     "NameServer",
     "PrioritySupport",

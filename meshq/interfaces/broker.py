@@ -106,7 +106,7 @@ class Delivery(Protocol):
         """The AMQP `message_id` property; "" if absent."""
 
     content_type: str
-    """The AMQP `content_type` property. The consumer clears it if the message falsely claims to be a meshq message."""
+    """The AMQP `content_type` property. The consumer clears it if the message only poses as a meshq message."""
 
     @property
     def reply_to(self) -> str:

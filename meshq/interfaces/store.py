@@ -18,28 +18,28 @@ class StoreFullError(StoreUnavailableError):
     """The store has no space for this write. Reads, and writes that free space, still work."""
 
 
-class ClaimState(Enum):
-    """The state of an idempotency key, as returned by `Store.claim_key`."""
+class KeyState(Enum):
+    """The state of an idempotency key, as returned by `Store.acquire_key`."""
 
-    NEW = "new"  # the caller holds the claim, and must call `complete_key` or `release_key`
+    NEW = "new"  # the caller holds the lease, and must call `complete_key` or `release_key`
     RUNNING = "running"  # another delivery with this key is being handled
     DONE = "done"  # the request was handled, and its response is stored
     NOT_STORED = "not stored"  # the request was handled, but its response could not be stored
     REUSED = "reused"  # the key was already used with a different body
 
 
-class IdempotencyClaim(NamedTuple):
-    """The result of `Store.claim_key`. Each optional field applies to one state."""
+class KeyLookup(NamedTuple):
+    """The result of `Store.acquire_key`. Each optional field applies to one state."""
 
-    state: ClaimState
+    state: KeyState
     response: bytes = b""
     """The encoded `Response` of the earlier request; set only if `state` is DONE."""
     status: int = 0
     """The HTTP status of the earlier request's response; set only if `state` is NOT_STORED."""
     expires_at_ms: int = 0
-    """The time at which the other owner's claim expires, by the store's clock; set only if `state` is RUNNING.
+    """The time at which the other owner's lease expires, by the store's clock; set only if `state` is RUNNING.
 
-    Every renewal of the claim changes it.
+    Every renewal of the lease changes it.
     """
     retry_state: str = ""
     """The retry state that an earlier attempt passed to `Store.release_key`; set only if `state` is NEW."""
@@ -71,20 +71,20 @@ class Store(Protocol):
     async def close(self) -> None:
         """Close the connection to the store."""
 
-    async def claim_key(
-        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
-    ) -> IdempotencyClaim:
-        """Acquire or renew the claim on an idempotency key. An expired claim can be taken over.
+    async def acquire_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_lease_expiry_ms: int = 0
+    ) -> KeyLookup:
+        """Acquire or renew the lease on an idempotency key. An expired lease can be taken over.
 
         Args:
             key: The idempotency key.
-            owner: A token that identifies the claimant.
-            lease_seconds: Time until the claim expires unless it is renewed.
-            lost_claim_expiry_ms: The `expires_at_ms` of a claim whose owner is known to be lost. A claim with exactly
+            owner: A token that identifies the lease's holder.
+            lease_seconds: Time until the lease expires unless it is renewed.
+            lost_lease_expiry_ms: The `expires_at_ms` of a lease whose owner is known to be lost. A lease with exactly
                 this expiry time is taken over immediately.
 
         Returns:
-            The state of the key: NEW if `owner` now holds the claim.
+            The state of the key: NEW if `owner` now holds the lease.
         """
 
     async def complete_key(
@@ -93,16 +93,16 @@ class Store(Protocol):
         """Mark a key as handled and store the encoded response for `ttl_seconds`.
 
         The response is pinned if the key has an origin, and is otherwise cached (`meshq.core.delivery.idempotency`). If
-        it does not fit, or is evicted, only `status` remains. The key is unchanged if another owner holds the claim.
+        it does not fit, or is evicted, only `status` remains. The key is unchanged if another owner holds the lease.
         """
 
     async def unpin_responses(self, origin: str) -> None:
         """Release the quota of the present and future responses with this `IdempotencyKey.origin`, by caching them."""
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
-        """Release the claim on a key whose message was not handled, so that another attempt can claim it.
+        """Release the lease on a key whose message was not handled, so that another attempt can acquire it.
 
-        The next claim within a day receives `retry_state`. The call has no effect if another owner holds the claim.
+        The next owner within a day receives `retry_state`. The call has no effect if another owner holds the lease.
         """
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:

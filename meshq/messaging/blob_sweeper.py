@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from meshq.core import names
 from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
-from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.delivery.blob_keys import BlobKey, BlobKind
 from meshq.core.jobs import JobQuery
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import Snapshot

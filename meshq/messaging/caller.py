@@ -247,7 +247,7 @@ class Caller:
     def should_stream(self, call: Call) -> bool:
         """Return whether to send a call before its small body is complete.
 
-        Jobs, external workers and mirrored copies need the whole body in a message. An idempotency key is claimed with
+        Jobs, external workers and mirrored copies need the whole body in a message. An idempotency key is acquired with
         the body's hash, which must not depend on how fast a duplicate arrives.
 
         Raises:

@@ -1,7 +1,7 @@
 """Writes to the job history in the background, and cancels jobs.
 
 The store keeps one *history* of job records for each pair of a called service and a caller. The caller writes an
-`Accept` when it has sent a job. The instance that runs the job writes a `Claim` to start it, and `Report`s of its
+`Accept` when it has sent a job. The instance that runs the job writes an `Acquire` to start it, and `Report`s of its
 state. A cancellation only marks the record, where that instance finds it.
 """
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import get_final_state, make_cancelled_result
-from meshq.core.job_updates import Accept, Cancel, Claim, Defer, JobUpdate, Report
+from meshq.core.job_updates import Accept, Acquire, Cancel, Defer, JobUpdate, Report
 from meshq.core.jobs import (
     CANCELLED_BY_CALLER,
     MAX_JOBS_PER_PAGE,
@@ -132,8 +132,8 @@ class JobWriter:
         Raises:
             StoreUnavailableError: The updates are not retried.
         """
-        # A job's queued update is older than its claim or report, so it must reach the store first.
-        job_ids = [job_id for job_id, update in updates.items() if isinstance(update, Claim | Report)]
+        # A job's queued update is older than its `Acquire` or `Report`, so it must reach the store first.
+        job_ids = [job_id for job_id, update in updates.items() if isinstance(update, Acquire | Report)]
         await self.write_queued(service, caller, job_ids)
         return await self._store.update_jobs(service, caller, updates)
 

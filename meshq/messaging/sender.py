@@ -24,7 +24,7 @@ from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.denial_cache import DenialCache
 from meshq.messaging.directory import ServiceDirectory
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.load_shedder import LoadShedder
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq.messaging.publisher import Publisher
@@ -68,7 +68,7 @@ class Sender:
     """The random number by which callers address this sidecar; 0 for a tool that receives no calls."""
     served_topics: tuple[str, ...] = ()
     """The topics (major versions of the service) whose calls this instance receives."""
-    claim_check: ClaimCheck = field(default_factory=ClaimCheck)
+    body_store: BodyStore = field(default_factory=BodyStore)
     """Stores the bodies of large durable messages. The default has no object store."""
     activate: Callable[[str], None] = noop
     """Triggers scale from zero for a topic, or for the subscribers of an event (`format_event_activation`)."""

@@ -51,7 +51,7 @@ def build_call_stack(
         # First, so that no body is uploaded for a delayed job whose queue is missing.
         require_queue,
         # Above the mirror, whose copy then refers to the same stored body.
-        StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
+        StoreLargeBody(sender) if sender.body_store.is_enabled else None,
         MirrorJob(sender, require_queue, tasks),
         # Below the upload, whose end is the job's time of acceptance.
         None if record is None else partial(record_job, record),
@@ -99,6 +99,6 @@ def build_event_stack(
         partial(check_subscribers, sender),
         # Above the upload, during which the subscribers can already start.
         ActivateSubscribers(sender),
-        StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
+        StoreLargeBody(sender) if sender.body_store.is_enabled else None,
         to=partial(publish, durable_sender),
     )

@@ -36,7 +36,7 @@ from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.calls.holder import Holder
 from meshq.messaging.directory import ServiceDirectory
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.interop.workers import DivertToSinks, DivertToWorkers
@@ -251,7 +251,7 @@ class Sidecar:
         tasks = self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
-        claim_check = ClaimCheck(
+        body_store = BodyStore(
             settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl, self._store
         )
         self._sender = Sender(
@@ -267,7 +267,7 @@ class Sidecar:
             tracer=tracer,
             inbox=self._membership.inbox,
             served_topics=self._served_topics,
-            claim_check=self._close_on_stop(claim_check),
+            body_store=self._close_on_stop(body_store),
             activate=Activator(self._registry, clock, tasks).activate,
             has_app=self.app.serving.is_set,
             get_zone=lambda: self._membership.registration.instance.metadata.get(ZONE_LABEL, ""),
@@ -302,7 +302,7 @@ class Sidecar:
                 store=self._store,
                 clock=clock,
                 service=settings.service,
-                claim_check=sender.claim_check,
+                body_store=sender.body_store,
                 signing_keys=self.signing_keys,
                 result_ttl=settings.result_ttl,
                 lost_outcomes=self._lost_outcomes,
@@ -314,7 +314,7 @@ class Sidecar:
             JobWaits(self._sent_jobs, self._job_notifications, clock, get_parents=lambda: self._receiver.parents)
         )
         self.jobs_api = self._close_on_stop(
-            JobsApi(self._sent_jobs, self._job_waits, clock, sender.claim_check, get_receiver=lambda: self._receiver)
+            JobsApi(self._sent_jobs, self._job_waits, clock, sender.body_store, get_receiver=lambda: self._receiver)
         )
         self._spool_forwarder: SpoolForwarder | None = None
         if self.spool is not None:
@@ -449,7 +449,7 @@ class Sidecar:
         client = self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = settings.stream_idle_timeout
         holder.streams.idle_timeout = settings.stream_idle_timeout
-        receiver = Receiver(context, settings, holder, self._served_topics, sender.claim_check)
+        receiver = Receiver(context, settings, holder, self._served_topics, sender.body_store)
         self._receiver = self._close_on_stop(receiver)
         self._close_on_stop(app)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")

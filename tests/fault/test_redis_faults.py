@@ -12,7 +12,7 @@ import redis.asyncio
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
-from meshq.interfaces import ClaimState, RegistryUnavailableError, StoreUnavailableError
+from meshq.interfaces import KeyState, RegistryUnavailableError, StoreUnavailableError
 from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
@@ -185,22 +185,22 @@ async def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_fail
         assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "no instance flapped"
 
 
-async def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
+async def test_store_keeps_idempotency_leases_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
     store = RedisStore(RemoteRedis(fault_sentinel.url), "test")
     try:
         await store.open()
         assert (
-            await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "me", 600))
-        ).state is ClaimState.NEW
+            await retry_until_available(lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "me", 600))
+        ).state is KeyState.NEW
         fault_sentinel.wait_replicated()
         old = fault_sentinel.master
         old.kill()
         with pytest.raises(StoreUnavailableError):
-            await store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600)
+            await store.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600)
         await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
         assert (
-            await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600))
-        ).state is ClaimState.RUNNING
+            await retry_until_available(lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600))
+        ).state is KeyState.RUNNING
     finally:
         await store.close()
 

@@ -44,7 +44,7 @@ PROPAGATION_SECONDS = 3.0
 """The time for an operator's command or a cancellation to reach the sidecars."""
 CIRCUIT_SECONDS = 30.0
 """The longest pause of the circuit breaker."""
-SLOW_CLAIM_SECONDS = 0.8
+SLOW_ACQUIRE_SECONDS = 0.8
 """Two writes to a slow Redis, each of which can wait for an earlier batch."""
 MAX_JITTER = 1.2
 
@@ -219,7 +219,7 @@ def is_full(history: History, replica: Replica, message: Message, at: float) -> 
     scenario = history.scenario
     working = [attempt for attempt in list_working(history, at) if attempt.replica is replica]
     if history.had({"slow-redis"}, at, at):  # a job has its slot while it takes its allowances and its lease
-        starting = [each for each in history.attempts if at < each.started_at <= at + SLOW_CLAIM_SECONDS]
+        starting = [each for each in history.attempts if at < each.started_at <= at + SLOW_ACQUIRE_SECONDS]
         working += [each for each in starting if each.replica is replica and each.message.kind == "job"]
     if message.is_durable and sum(attempt.message.is_durable for attempt in working) >= scenario.job_slots:
         return True

@@ -842,7 +842,7 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
             if state == "cancelled" and job.ignores_timeout and analysis.may_be_cancelled(history, job):
                 continue  # its handler cannot be stopped
             if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
-                continue  # a circuit that opens during a job's claim requeues it
+                continue  # a circuit that opens while a job acquires its lease requeues it
             if (
                 job.kind == "job"
                 and job.id

@@ -75,10 +75,10 @@ PLANTED_BUGS = {
         "meshq.messaging.scheduler.Scheduler._is_previous_run_queued",
         _skip,
     ),
-    "job starts without a claim": PlantedBug(
+    "job starts without a lease": PlantedBug(
         invariants.job_runs_once,
         Scenario.parse(seed=1, options="jobs,slow,broker-outage,nack"),
-        f"{INBOUND}.layers.jobs.JobTracker.claim",
+        f"{INBOUND}.layers.jobs.JobTracker.acquire",
         _skip_layer,
     ),
     "preview header is ignored": PlantedBug(
@@ -195,7 +195,7 @@ PLANTED_BUGS = {
         f"{INBOUND}.admission.controller.Admission.release",
         _keep_slot_after_400,
     ),
-    "claim ignores another holder's lease": _plant_in_lua(
+    "job ignores another holder's lease": _plant_in_lua(
         invariants.job_runs_once,
         Scenario.parse(seed=1, options="jobs,slow,broker-outage,nack"),
         correct="is_over or is_running or",

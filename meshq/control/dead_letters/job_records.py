@@ -112,7 +112,7 @@ class DeadLetterJobs:
             submission=record.submission,
             replays=record.replays,
             major=record.major,
-            claimed_ms=now_ms,
+            acquired_ms=now_ms,
             finished_ms=now_ms,
             reason=letter.reason,
         )

@@ -43,7 +43,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.dead_letters import decode_delivery
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.handler import Handler
 from meshq.messaging.message import Acceptance
 
@@ -119,7 +119,7 @@ class DeadLetterManager:
         publish: Publishes a message with a confirm, like `DurableSender.send`.
         get_snapshot: Returns the registry snapshot, or raises `UnavailableError`.
         list_queues: Returns all queues of the broker.
-        claim_check: Provides the stored bodies of dead letters; None if there is no object store.
+        body_store: Provides the stored bodies of dead letters; None if there is no object store.
         store: Holds the job records; None if there is no registry.
     """
 
@@ -130,7 +130,7 @@ class DeadLetterManager:
         publish: Handler[Publication, Acceptance],
         get_snapshot: Callable[[], Awaitable[Snapshot]],
         list_queues: Callable[[], Awaitable[list[QueueStats]]],
-        claim_check: ClaimCheck | None = None,
+        body_store: BodyStore | None = None,
         store: Store | None = None,
     ) -> None:
         self._broker = broker
@@ -140,7 +140,7 @@ class DeadLetterManager:
         self._publish = publish
         self._has_operator_user = broker.user == names.OPERATOR_NAME
         """Whether this process has the operator's broker user. If so, the services have their own users too."""
-        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), has_operator_user=self._has_operator_user)
+        self._bodies = DeadLetterBodies(body_store or BodyStore(), has_operator_user=self._has_operator_user)
         self._jobs = DeadLetterJobs(store, verifies_senders=self._has_operator_user)
         self._lock = asyncio.Lock()
 

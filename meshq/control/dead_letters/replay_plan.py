@@ -6,7 +6,7 @@ acceptance time, and restarts at attempt 1. Its replay count is incremented, so 
 A replay is published by the operator, not by the original sender, so it records the original sender if the dead letter
 authenticates one. The service that owned the dead letter trusts that name if the broker authenticates the publisher as
 `meshq-control` (`OPERATOR_NAME`); `Meshq-Caller` and the route policy's `allow` then use the original sender. Every
-other receiver treats the name as an unverified claim. For the same reason, a dead letter that names a queue of another
+other receiver treats the name as unverified. For the same reason, a dead letter that names a queue of another
 topic is skipped unless the operator uses --force: otherwise a service could use the operator's permissions to publish
 where it may not publish itself.
 

@@ -1,6 +1,6 @@
 """Copies and deletes the stored bodies of dead letters (docs/internals/claim-check.md, "Authorisation").
 
-A large body is kept in an object store, and the message carries only its key (the claim-check pattern). The key names
+A large body is kept in an object store, and the message carries only its key. The key names
 the body's writer, recipient and message. A receiver reads the body only if these match the message that it got, so a
 replay to another service, or without a proven sender, needs a copy under a key that the operator writes.
 
@@ -11,14 +11,14 @@ delete another message's body.
 from dataclasses import dataclass
 
 from meshq.control.dead_letters.replay_plan import KIND_REPLAY, ReplayMessage, ReplaySkipped, get_queue_service
-from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.delivery.blob_keys import BlobKey, BlobKind
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import BODY_DENIED, DeadLetterEntry
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import BlobError
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.runtime.streams import StreamAbortedError
 
 
@@ -27,12 +27,12 @@ class DeadLetterBodies:
     """The operator's access to stored bodies.
 
     Attributes:
-        claim_check: Provides the object store.
+        body_store: Provides the object store.
         has_operator_user: Whether this process connects as the broker user `meshq-control`. Only then do receivers
             accept the original sender that a replay names (`verified_caller`).
     """
 
-    claim_check: ClaimCheck
+    body_store: BodyStore
     has_operator_user: bool
 
     async def prepare_replay(
@@ -56,10 +56,10 @@ class DeadLetterBodies:
                 "use --force to replay it with your permissions"
             )
         try:
-            store = self.claim_check.store  # raises if none is configured, which a dry run must report too
+            store = self.body_store.store  # raises if none is configured, which a dry run must report too
             if dry_run:
                 return replay
-            copy_key = self.claim_check.make_key(kind, recipient, request.id)
+            copy_key = self.body_store.make_key(kind, recipient, request.id)
             copy = await store.put(str(copy_key), await store.open(blob))
         except (BlobError, StreamAbortedError, ValueError) as error:
             return ReplaySkipped(f"cannot copy its stored body for the receiver: {error}")
@@ -71,7 +71,7 @@ class DeadLetterBodies:
         if blob is not None:
             key = BlobKey.parse(blob.key)
             if key.kind == BlobKind.CALL and self._is_genuine(dead_letter, key):
-                await self.claim_check.delete(blob.key)
+                await self.body_store.delete(blob.key)
 
     def _predict_accepted_sender(self, dead_letter: DeadLetterEntry, request: Request, key: BlobKey) -> str:
         """Return the sender that the replay's receiver will compare with the key's writer, or "" if it accepts none."""
@@ -79,7 +79,7 @@ class DeadLetterBodies:
             return request.verified_caller
         if dead_letter.sender == key.writer:  # services have their own broker users, so the receiver needs proof
             return ""
-        return key.writer  # all services share one broker user, so the receiver accepts the sender's claim
+        return key.writer  # all services share one broker user, so the receiver accepts the claimed name
 
     def _is_genuine(self, dead_letter: DeadLetterEntry, key: BlobKey) -> bool:
         """Return whether the body belongs to this message, and the dead letter's publisher may read it."""
@@ -87,7 +87,7 @@ class DeadLetterBodies:
         assert request is not None
         is_unroutable = dead_letter.stored_in == topology.LOST_QUEUE
 
-        if not self.has_operator_user:  # senders are not verified, so the message's own claim has to do
+        if not self.has_operator_user:  # senders are not verified, so the claimed name has to do
             original_sender = request.caller
         elif is_unroutable:  # a receiver may have published it as a retry, and has then recorded the sender
             original_sender = request.verified_caller or dead_letter.sender

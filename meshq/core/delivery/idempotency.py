@@ -158,7 +158,7 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     if request.blob is not None:
         digest = hash_parts(query, b"", request.blob.sha256)
     elif request.streamed_body is not None:
-        # A streamed body is read only after the key is claimed, so its declared length has to represent it.
+        # A streamed body is read only after the key is acquired, so its declared length has to represent it.
         digest = hash_parts(query, f"stream {request.streamed_body.length}".encode())
     else:
         digest = hash_parts(query, request.body or b"")

@@ -145,7 +145,7 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     scheduled_ms: MeshTime = field(name="sc", default=0)
     """The due time, if the job is a run of a schedule."""
     accepted_in_outage: bool = field(name="ao", default=False)
-    """Whether the caller lacked Redis, and so could not cancel the job. Its first delivery may start without a claim."""
+    """Whether the caller lacked Redis, and so could not cancel the job. Its first delivery needs no lease."""
 
     # State carried over from earlier deliveries
     arrival: Arrival | None = field(name="ar", default=None)
@@ -313,7 +313,7 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
     def republished_by(self, user: str, verified_caller: str) -> "Request":
         """Return the request as the broker user `user` republishes it, with its authenticated sender or "".
 
-        An unauthenticated claim to be `user` is removed, because the broker would now seem to confirm it.
+        An unauthenticated caller name that equals `user` is removed, because the broker would now seem to confirm it.
         """
         caller = "" if self.caller == user and not verified_caller else self.caller
         return replace(self, caller=caller, verified_caller=verified_caller)

@@ -94,7 +94,7 @@ def decode(data: bytes) -> list[Record]:
         start = offset + _RECORD_PREFIX.size
         if start + header_size + payload_size > end:
             raise DecodeError(
-                f"record at offset {offset} claims {header_size} + {payload_size} bytes, but only {end - start} remain"
+                f"record at offset {offset} needs {header_size} + {payload_size} bytes, but only {end - start} remain"
             )
         total_header_size += header_size
         if total_header_size > MAX_RECORD_HEADER_BYTES:

@@ -57,14 +57,14 @@ def _get_service_addresses(spec: KubeObject, status: KubeObject) -> list[tuple[s
 
 
 class PortOwners:
-    """Assigns each (port, hostname) pair of the gateway to the first listener that claims it."""
+    """Assigns each (port, hostname) pair of the gateway to the first listener that requests it."""
 
     def __init__(self) -> None:
         self._owners: dict[tuple[int, str], str] = {}
         self._is_tls_by_port: dict[int, bool] = {}
 
-    def claim(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
-        """Claim a port and hostname for `owner`. Return a condition that describes the conflict, or None."""
+    def assign(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
+        """Assign a port and hostname to `owner`. Return a condition that describes the conflict, or None."""
         if self._is_tls_by_port.setdefault(port, is_tls) is not is_tls:
             preposition = "without" if is_tls else "with"
             return rejected_condition("ProtocolConflict", f"other listeners use this port {preposition} TLS")
@@ -81,5 +81,5 @@ class PortOwners:
 
     @property
     def owned_hosts(self) -> frozenset[tuple[int, str]]:
-        """Every (port, hostname) pair that is claimed or reserved."""
+        """Every (port, hostname) pair that is assigned or reserved."""
         return frozenset(self._owners)

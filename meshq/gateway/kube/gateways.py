@@ -251,7 +251,7 @@ def _translate_listener(
     if accepted.is_true:
         conflict = _find_protocol_conflict(gateway, listener_spec)
         if conflict is None:
-            conflict = port_owners.claim(frontend.ports[port], hostname, is_tls, owner)
+            conflict = port_owners.assign(frontend.ports[port], hostname, is_tls, owner)
         if conflict is not None:
             accepted = conflict
             conflicted = Condition("Conflicted", is_true=True, reason=conflict.reason, message=conflict.message)

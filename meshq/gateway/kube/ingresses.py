@@ -38,7 +38,7 @@ from meshq.kube.watch import KubeObject, get_namespaced_name
 HTTP_PORT = 80
 HTTPS_PORT = 443
 INGRESS_OWNER = "ingress"
-"""The name under which all Ingresses jointly claim ports and hostnames in `PortOwners`."""
+"""The name under which all Ingresses jointly own ports and hostnames in `PortOwners`."""
 _HOST_WIDE_ANNOTATION = re.compile(r"auth-tls|client-ca|mtls|mutual|tls\.options|passthrough|server-snippet|mergeable")
 """Annotations that other ingress controllers apply to all Ingresses with the same hostname."""
 _PATTERN_SYNTAX = re.compile(r"[*?+|^$\\()\[\]{}]")
@@ -202,7 +202,7 @@ class IngressTranslator:
         if target_port is None:
             warnings.append(f"the gateway's Service {self._frontend.name} has no port {port}")
             return
-        conflict = self._port_owners.claim(target_port, host, is_tls=certificate is not None, owner=INGRESS_OWNER)
+        conflict = self._port_owners.assign(target_port, host, is_tls=certificate is not None, owner=INGRESS_OWNER)
         if conflict is not None:
             warnings.append(f"port {port}: {conflict.message}")
             return

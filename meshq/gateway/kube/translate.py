@@ -1,7 +1,7 @@
 """Translates Kubernetes objects into the gateway's listeners and routes, and computes the objects' statuses.
 
-The order matters. Gateways and Ingresses first claim their ports and hostnames, HTTPRoutes then attach to the Gateways'
-listeners, and the statuses report the outcome of both. The controller applies and writes the result.
+The order matters. Gateways and Ingresses are first assigned their ports and hostnames, HTTPRoutes then attach to the
+Gateways' listeners, and the statuses report the outcome of both. The controller applies and writes the result.
 """
 
 import logging

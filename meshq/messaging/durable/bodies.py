@@ -1,4 +1,4 @@
-"""The sender's side of the claim check: a large body goes to the object store, and its message carries a reference.
+"""Stores a large body on the sender's side: it goes to the object store, and its message carries a reference.
 
 A *layer* is a middleware function: it gets a message and `inner`, the next handler. This one deletes the object again
 if the message is certain not to be delivered. See docs/internals/claim-check.md.
@@ -6,7 +6,7 @@ if the message is certain not to be delivered. See docs/internals/claim-check.md
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind, make_job_blob_key
+from meshq.core.delivery.blob_keys import MIRRORED_SUFFIX, BlobKey, BlobKind, make_job_blob_key
 from meshq.core.errors import ProblemError
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import fits_broker_limit
@@ -21,7 +21,7 @@ class StoreLargeBody:
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
-        self._claim_check = sender.claim_check
+        self._body_store = sender.body_store
         self._pending = PendingLimit("the object store")
         self._key_locks = KeyLocks()
 
@@ -38,7 +38,7 @@ class StoreLargeBody:
             with self._pending.reserve(size_bytes):
                 async with self._key_locks.hold(lock_key):
                     if stream is not None:
-                        blob = await self._claim_check.upload(self._make_key(message), stream)
+                        blob = await self._body_store.upload(self._make_key(message), stream)
         if blob is None:
             return await inner(message)
         # The time of acceptance is reset, so that the upload is not measured as time spent in the queue.
@@ -47,16 +47,16 @@ class StoreLargeBody:
             acceptance = await inner(replace(message, request=request, stream=None))
         except ProblemError as error:
             if not error.problem.may_be_delivered:
-                self._claim_check.delete_soon(blob.key)
+                self._body_store.delete_soon(blob.key)
             raise
         if acceptance is Acceptance.UNROUTABLE:
-            self._claim_check.delete_soon(blob.key)
+            self._body_store.delete_soon(blob.key)
         return acceptance
 
     def _make_key(self, message: DurableMessage) -> BlobKey:
         """Return the object's key, whose last part is a secret token."""
         if message.request.event:
-            return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
+            return self._body_store.make_key(BlobKind.EVENT, message.topic, message.request.id)
         key = make_job_blob_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
         # Submissions with the same idempotency key share a job ID. Each gets its own object, so that deleting one body
         # does not affect the others.

@@ -47,7 +47,7 @@ from meshq.core.protocol.cloudevents import (
 from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import HttpExchange
-from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
+from meshq.messaging.durable.body_store import WEBSOCKET_PROBLEM
 from meshq.messaging.message import Acceptance, ClientWait, DurableMessage, SendDurable, accepted_response
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks, resolve_future

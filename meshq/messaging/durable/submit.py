@@ -20,7 +20,7 @@ from meshq.core.traffic.routing import check_destination_known, explain_unroutab
 from meshq.interfaces import BlobError
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.calls.inbox import ExpectedReplies
-from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
+from meshq.messaging.durable.body_store import WEBSOCKET_PROBLEM
 from meshq.messaging.message import (
     DEADLINE_PASSED_PROBLEM,
     Acceptance,
@@ -155,7 +155,7 @@ class JobSubmitter:
             return response
         if message.call.accepts_stream:
             with suppress(BlobError):
-                stream = await self._sender.claim_check.open_result(blob, message.call.address.service, message.id)
+                stream = await self._sender.body_store.open_result(blob, message.call.address.service, message.id)
                 return response._replace(stream=stream)
         return _build_receipt(message, Acceptance.CONFIRMED)  # the result's URL still works
 

@@ -24,7 +24,7 @@ _VOLATILE_KEYS = re.compile(
 All instances end with this process, so after a restart these keys would only make work wait for dead ones. Streams are
 not saved either, because they only notify those instances.
 """
-_CLAIM = re.compile(rb"\w+ \S+ \d{13}")
+_KEY_LEASE = re.compile(rb"\w+ \S+ \d{13}")
 """The value of an idempotency key whose request is in flight at such an instance (lua/store/common.lua)."""
 _SERVICE_INFO_SUFFIX = b"}:info"
 _CURRENT_VERSION_FIELD = b"current"
@@ -112,5 +112,5 @@ class KeyspaceFile(SqliteFile):
 
 
 def _is_volatile(key: bytes, value: Value | None) -> bool:
-    is_claim = b":dedup:" in key and isinstance(value, bytes) and _CLAIM.fullmatch(value)
-    return bool(is_claim or isinstance(value, Stream) or _VOLATILE_KEYS.match(key))
+    is_key_lease = b":dedup:" in key and isinstance(value, bytes) and _KEY_LEASE.fullmatch(value)
+    return bool(is_key_lease or isinstance(value, Stream) or _VOLATILE_KEYS.match(key))

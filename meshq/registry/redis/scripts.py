@@ -49,7 +49,7 @@ READ_ONLY_FUNCTIONS = frozenset(
     ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""
-DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage", "store/claim_key", "store/put_result"))
+DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage", "store/acquire_key", "store/put_result"))
 """Functions that a full Redis rejects.
 
 All others are flagged `allow-oom`, so that a full mesh can be operated and can drain. A function whose data grows with
@@ -57,7 +57,7 @@ traffic must therefore check `get_memory` in lua/store/common.lua.
 """
 QUOTA_SCRIPTS = ("reserve_quota", "put_response", "unpin_responses")
 """The scripts that have lua/store/quota.lua as a second prelude."""
-ALIASES = {"claim_key_when_full": "claim_key", "put_result_when_full": "put_result"}
+ALIASES = {"acquire_key_when_full": "acquire_key", "put_result_when_full": "put_result"}
 """Second names for scripts, with their own flags.
 
 A full Redis rejects the original, and the store then calls the alias, which serves only existing idempotency keys or

@@ -2,7 +2,7 @@
 
 Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that describe them:
 
-    dedup:{<callee>}:<scope>                 an idempotency key (`find_claim` in common.lua)
+    dedup:{<callee>}:<scope>                 an idempotency key (`find_entry` in common.lua)
     dedup:{<callee>}:<scope>:<digest>:retry  retry state for the next attempt (release_key.lua)
     response:{quota}:<callee>:<id>           the key's response (put_response.lua)
     req:{<caller>}:<id>                      the record of a job (record_accepted.lua)
@@ -55,7 +55,7 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import Job, JobChanges, JobListing, JobQuery, JobRecord, JobState, WaitingJobs
-from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
+from meshq.interfaces import KeyLookup, KeyState, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
 from meshq.registry.redis.connection import RedisCommand, RedisEndpoint, limit_call
 from meshq.registry.redis.errors import REDIS_ERRORS
@@ -137,29 +137,29 @@ class RedisStore:
         await self._large_value_batcher.close()
         await self._blocking_connection.close()
 
-    async def claim_key(
-        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
-    ) -> IdempotencyClaim:
-        args = (key.digest, key.is_scoped_by_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
+    async def acquire_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_lease_expiry_ms: int = 0
+    ) -> KeyLookup:
+        args = (key.digest, key.is_scoped_by_digest, owner, _to_ms(lease_seconds), lost_lease_expiry_ms)
         keys = self._idempotency_keys(key)
         try:
-            ((state, *details),) = await self._batcher.call("claim_key", key.service, keys, (*args, False))
+            ((state, *details),) = await self._batcher.call("acquire_key", key.service, keys, (*args, False))
         except StoreFullError:
             # A full Redis still runs this variant. The last argument, `is_full`, limits it to existing keys.
-            ((state, *details),) = await self._batcher.call("claim_key_when_full", key.service, keys, (*args, True))
+            ((state, *details),) = await self._batcher.call("acquire_key_when_full", key.service, keys, (*args, True))
         if state == b"evicted":
             raise StoreFullError(KEYS_EVICTED_MESSAGE)
         if state == b"full":
             raise StoreFullError(FULL_MESSAGE)
-        match ClaimState(state.decode()):
-            case ClaimState.DONE:
+        match KeyState(state.decode()):
+            case KeyState.DONE:
                 return await self._read_response(key, status=details[0], response_id=details[1].decode())
-            case ClaimState.RUNNING:
-                return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=details[0])
-            case ClaimState.NEW:
-                return IdempotencyClaim(ClaimState.NEW, retry_state=details[0].decode())
+            case KeyState.RUNNING:
+                return KeyLookup(KeyState.RUNNING, expires_at_ms=details[0])
+            case KeyState.NEW:
+                return KeyLookup(KeyState.NEW, retry_state=details[0].decode())
             case other_state:
-                return IdempotencyClaim(other_state)
+                return KeyLookup(other_state)
 
     async def complete_key(
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
@@ -193,14 +193,14 @@ class RedisStore:
             logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(response), error)
             return False
 
-    async def _read_response(self, key: IdempotencyKey, status: int, response_id: str) -> IdempotencyClaim:
+    async def _read_response(self, key: IdempotencyKey, status: int, response_id: str) -> KeyLookup:
         keys = [self._response_key(key, response_id)]
         (response,) = await self._batcher.call("get_response", QUOTA_HASH_TAG, keys, (LARGE_RESPONSE_BYTES,))
         if response is True:  # it is too large for a shared round trip
             (response,) = await self._call_for_large_value("get", QUOTA_HASH_TAG, keys, args=())
         if not response:
-            return IdempotencyClaim(ClaimState.NOT_STORED, status=status)
-        return IdempotencyClaim(ClaimState.DONE, response)
+            return KeyLookup(KeyState.NOT_STORED, status=status)
+        return KeyLookup(KeyState.DONE, response)
 
     async def unpin_responses(self, origin: str) -> None:
         keys = self._origin_keys(origin)

@@ -4,13 +4,13 @@ Each key is processed once within its retention window, across all instances, an
 the same response (invariant 2 in docs/concepts/delivery-guarantees.md). `meshq.core.delivery.idempotency` defines the
 scope of a key, which responses complete it, and who may read them.
 
-The first message claims the key in the store (Redis) and runs. Its claim is renewed until `complete` or `release` is
-called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer
-renewed. In the last two cases they claim the key themselves.
+The first message acquires a lease on the key in the store (Redis) and runs. The lease is renewed until `complete` or
+`release` is called. Later messages poll the store until a response is stored, the key is released, or the lease is no
+longer renewed. In the last two cases they acquire the key themselves.
 
 A completed key may have no usable response: it is missing, or it belongs to other credentials. That is an error if
 the app chose the key. If the SDK generated the key, the request runs again instead. The completed record must stay
-unchanged, so the new run claims a key that is derived from the first. An earlier retry may have completed the derived
+unchanged, so the new run acquires a key that is derived from the first. An earlier retry may have completed the derived
 key in the same way, so derived keys form a chain. Retries follow it to the first key that is free or has a usable
 response.
 
@@ -45,10 +45,10 @@ from meshq.core.job_updates import MAX_OUTAGE_SECONDS
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import (
-    ClaimState,
     Clock,
     Delivery,
-    IdempotencyClaim,
+    KeyLookup,
+    KeyState,
     Metrics,
     Store,
     StoreUnavailableError,
@@ -60,38 +60,38 @@ logger = logging.getLogger(__name__)
 LEASE_MARGIN_SECONDS = MAX_OUTAGE_SECONDS
 """Time by which the lease on an idempotency key exceeds the app's timeout.
 
-It covers a store outage, in which the claim can be neither renewed nor completed.
+It covers a store outage, in which the lease can be neither renewed nor completed.
 """
 RENEW_INTERVAL_SECONDS = 5.0
-STALE_CLAIM_SECONDS = 15.0
-"""Time without a renewal after which the instance that claimed an idempotency key is presumed dead.
+STALE_LEASE_SECONDS = 15.0
+"""Time without a renewal after which the instance that acquired an idempotency key is presumed dead.
 
-The waiting instance measures this time itself, because after a store outage the claims of live instances appear old
+The waiting instance measures this time itself, because after a store outage the leases of live instances appear old
 too.
 """
 MIN_BACKOFF_SECONDS = 0.05
 """The first delay of the exponential backoff between store requests."""
 MAX_BACKOFF_SECONDS = 1.0
-MAX_UNCONFIRMED_CLAIMS = 1000
-"""Maximum number of unconfirmed claims (see `_track_unconfirmed_claim`) that are tracked for later release.
+MAX_UNCONFIRMED_LEASES = 1000
+"""Maximum number of unconfirmed leases (see `_track_unconfirmed_lease`) that are tracked for later release.
 
-Claims beyond this number are not released, and expire with their lease.
+Leases beyond this number are not released, and remain until they expire.
 """
-MAX_WATCHED_CLAIMS = 1000
-"""Maximum number of other instances' claims whose time without a renewal is remembered."""
+MAX_WATCHED_LEASES = 1000
+"""Maximum number of other instances' leases whose time without a renewal is remembered."""
 CLOSE_TIMEOUT_SECONDS = 1.0
 """Time allowed at shutdown to write the remaining responses for idempotency keys to the store."""
 _NO_EXPIRY = 0
-"""An expiry time that matches no claim."""
+"""An expiry time that matches no lease."""
 
 
-class ClaimToken(NamedTuple):
-    """Identifies one message's claim on an idempotency key."""
+class LeaseToken(NamedTuple):
+    """Identifies one message's lease on an idempotency key."""
 
     key: IdempotencyKey
     credentials_hash: str
     owner: str
-    """The name under which this one delivery claims the key."""
+    """The name under which this one delivery holds the lease."""
     message_id: str
     attempt: int
     is_durable: bool
@@ -99,23 +99,23 @@ class ClaimToken(NamedTuple):
     """Whether the message's configured timeout exceeds `LONG_JOB_SECONDS`."""
 
 
-class _WatchedClaim(NamedTuple):
-    """Another delivery's claim on a key for which this instance is waiting."""
+class _WatchedLease(NamedTuple):
+    """Another delivery's lease on a key for which this instance is waiting."""
 
     expires_at_ms: int = _NO_EXPIRY
-    """The claim's expiry at the latest poll, which each renewal changes; `_NO_EXPIRY` if it is unknown."""
+    """The lease's expiry at the latest poll, which each renewal changes; `_NO_EXPIRY` if it is unknown."""
     unrenewed_seconds: float = 0.0
-    """How long this instance has polled the claim without seeing a renewal."""
+    """How long this instance has polled the lease without seeing a renewal."""
 
-    def after_poll(self, claim: IdempotencyClaim, elapsed_seconds: float) -> "_WatchedClaim":
-        """Add the time since the previous poll, or start again from zero if `claim` has a new expiry."""
-        if claim.expires_at_ms != self.expires_at_ms:
-            return _WatchedClaim(claim.expires_at_ms)
+    def after_poll(self, lookup: KeyLookup, elapsed_seconds: float) -> "_WatchedLease":
+        """Add the time since the previous poll, or start again from zero if `lookup` has a new expiry."""
+        if lookup.expires_at_ms != self.expires_at_ms:
+            return _WatchedLease(lookup.expires_at_ms)
         return self._replace(unrenewed_seconds=self.unrenewed_seconds + elapsed_seconds)
 
 
 class KeyWrite(Struct, frozen=True, kw_only=True, tag="key"):
-    """The write that ends a claim."""
+    """The write that ends a lease."""
 
     key: IdempotencyKey
     owner: str
@@ -131,10 +131,10 @@ class KeyWrite(Struct, frozen=True, kw_only=True, tag="key"):
             await store.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
 
 
-class ClaimAcquired(NamedTuple):
-    """A successful claim on an idempotency key. It must be ended with `complete` or `release`."""
+class LeaseAcquired(NamedTuple):
+    """An acquired lease on an idempotency key. It must be ended with `complete` or `release`."""
 
-    token: ClaimToken
+    token: LeaseToken
     retry_state: str = ""
     """The `Meshq-Retry-State` value from an earlier attempt, possibly of another message with the same key."""
 
@@ -146,20 +146,20 @@ class StoredResponse(NamedTuple):
     served_by: str
 
 
-ClaimResult = ClaimAcquired | StoredResponse | Problem
-"""Result of trying to claim an idempotency key: the claim, the key's stored response, or an error."""
+AcquireResult = LeaseAcquired | StoredResponse | Problem
+"""Result of trying to acquire an idempotency key: the lease, the key's stored response, or an error."""
 KEY_REUSED_PROBLEM = Problem(Code.KEY_REUSED, "this Idempotency-Key was used before with another body")
 
 
 class IdempotencyGuard:
-    """Claims idempotency keys in the store, renews the claims, and stores the responses.
+    """Acquires leases on idempotency keys in the store, renews them, and stores the responses.
 
     Args:
-        store: Holds the claims and responses.
+        store: Holds the leases and responses.
         clock: Clock used for leases and timeouts.
         metrics: Records deduplication metrics.
         served_by: This instance, as `<service>/<version>/<instance>`.
-        lease_seconds: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
+        lease_seconds: Duration of a lease in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
     """
 
     def __init__(self, store: Store, clock: Clock, metrics: Metrics, served_by: str, lease_seconds: float) -> None:
@@ -169,14 +169,14 @@ class IdempotencyGuard:
         self._served_by = served_by
         self._lease_seconds = lease_seconds
         # Each message gets its own owner name, because two messages in this process can have the same key.
-        self._claim_owner_name_generator = (f"{served_by}/{uuid4().hex[:8]}-{n}" for n in count(1))
-        self._active_claims: set[ClaimToken] = set()
-        self._is_renewing_claims = False
-        self._unconfirmed_claims: dict[ClaimToken, float] = {}
-        """The claims that await a precautionary release, each with its lease expiry in monotonic seconds."""
-        self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
-        """Kept across deliveries, because a busy instance requeues a waiting message before the claim becomes stale."""
-        self.unwritten: dict[ClaimToken, KeyWrite] = {}
+        self._owner_name_generator = (f"{served_by}/{uuid4().hex[:8]}-{n}" for n in count(1))
+        self._active_leases: set[LeaseToken] = set()
+        self._is_renewing_leases = False
+        self._unconfirmed_leases: dict[LeaseToken, float] = {}
+        """The leases that await a precautionary release, each with its expiry in monotonic seconds."""
+        self._watched_leases: dict[IdempotencyKey, _WatchedLease] = {}
+        """Kept across deliveries, because a busy instance requeues a waiting message before the lease becomes stale."""
+        self.unwritten: dict[LeaseToken, KeyWrite] = {}
         """The writes in progress. They stay here if `close` cancels them."""
         self._write_tasks = BackgroundTasks()
         self._renewal_tasks = BackgroundTasks()
@@ -187,10 +187,10 @@ class IdempotencyGuard:
         await self._write_tasks.close()
         await self._renewal_tasks.close()
 
-    async def claim(
+    async def acquire(
         self, request: Request, topic: str, caller: str, subscriber: str = "", is_long_job: bool = False
-    ) -> ClaimResult:
-        """Claim the request's idempotency key. For a request-reply call, this takes at most one lease period.
+    ) -> AcquireResult:
+        """Acquire the request's idempotency key. For a request-reply call, this takes at most one lease period.
 
         Args:
             request: A request for which `should_deduplicate` is true.
@@ -204,10 +204,10 @@ class IdempotencyGuard:
             StoreUnavailableError: The store is unavailable or full.
         """
         key = build_key(request, caller, topic, subscriber)
-        token = ClaimToken(
+        token = LeaseToken(
             key=key,
             credentials_hash=hash_credentials(request.headers),
-            owner=next(self._claim_owner_name_generator),
+            owner=next(self._owner_name_generator),
             message_id=request.id,
             attempt=request.attempt,
             is_durable=request.is_durable,
@@ -215,19 +215,19 @@ class IdempotencyGuard:
         )
         reprocess_reason = ""
         try:
-            result = self._to_claim_result(await self._wait_for_claim(token), token)
+            result = self._to_acquire_result(await self._wait_for_key(token), token)
             # Follow the chain of derived keys, past each one that was completed without a usable response.
             while request.key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
-                result = self._to_claim_result(await self._wait_for_claim(token), token)
+                result = self._to_acquire_result(await self._wait_for_key(token), token)
         except (asyncio.CancelledError, StoreUnavailableError):
-            self._track_unconfirmed_claim(token)
+            self._track_unconfirmed_lease(token)
             raise
         except Exception:  # no error may leave a message waiting forever
             logger.exception("idempotency key lookup failed for message %s", token.message_id)
             return unavailable_problem("the key lookup failed; see the sidecar's log")
-        if isinstance(result, ClaimAcquired):
+        if isinstance(result, LeaseAcquired):
             if reprocess_reason:
                 self._metrics.count("key_reprocessed")
                 logger.warning(
@@ -242,14 +242,14 @@ class IdempotencyGuard:
         return result
 
     def complete(
-        self, token: ClaimToken, outcome: HttpResponse | RequestFailure, delivery: Delivery
+        self, token: LeaseToken, outcome: HttpResponse | RequestFailure, delivery: Delivery
     ) -> asyncio.Future[None]:
         """Record the outcome of a processed message.
 
         A successful response is stored (only its status, if it is too large). Any other outcome releases the key.
 
         Args:
-            token: The message's claim.
+            token: The message's lease.
             outcome: The app's response, or the transport failure.
             delivery: Kept until the response is stored, which therefore counts against MESHQ_MAX_MEMORY.
 
@@ -265,18 +265,18 @@ class IdempotencyGuard:
                 token.credentials_hash, token.message_id, outcome, self._served_by, token.attempt
             )
         write = KeyWrite(key=token.key, owner=token.owner, status=status, response=encoded_response)
-        return self._finish_claim(token, write, delivery)
+        return self._finish_lease(token, write, delivery)
 
-    def release(self, token: ClaimToken, retry_state: str = "") -> asyncio.Future[None]:
+    def release(self, token: LeaseToken, retry_state: str = "") -> asyncio.Future[None]:
         """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
         write = KeyWrite(key=token.key, owner=token.owner, retry_state=retry_state)
-        return self._finish_claim(token, write, delivery=None)
+        return self._finish_lease(token, write, delivery=None)
 
-    async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
-        """Poll the store until the key is claimed for `token`, or another message has completed it.
+    async def _wait_for_key(self, token: LeaseToken) -> KeyLookup:
+        """Poll the store until the key is acquired for `token`, or another message has completed it.
 
-        Each poll tries to claim the key. Once the other message's claim has gone without a renewal for
-        `STALE_CLAIM_SECONDS`, the poll also asks the store to replace that claim.
+        Each poll tries to acquire the key. Once the other message's lease has gone without a renewal for
+        `STALE_LEASE_SECONDS`, the poll also asks the store to replace that lease.
 
         Returns:
             The key's state. It is RUNNING if the message has given up (see `_should_give_up`).
@@ -288,31 +288,31 @@ class IdempotencyGuard:
         last_response_at = get_time()
         call_deadline = last_response_at + self._lease_seconds
         backoff_seconds = MIN_BACKOFF_SECONDS
-        watched = self._watched_claims.get(token.key, _WatchedClaim())
+        watched = self._watched_leases.get(token.key, _WatchedLease())
         has_polled = False
         while True:
-            is_stale = watched.unrenewed_seconds + get_time() - last_response_at >= STALE_CLAIM_SECONDS
-            # The store replaces a claim only if it still has this expiry, so a last-moment renewal protects it.
+            is_stale = watched.unrenewed_seconds + get_time() - last_response_at >= STALE_LEASE_SECONDS
+            # The store replaces a lease only if it still has this expiry, so a last-moment renewal protects it.
             stale_expiry_ms = watched.expires_at_ms if is_stale else _NO_EXPIRY
             try:
-                claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
+                lookup = await self._store.acquire_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
-                self._watched_claims.pop(token.key, None)  # its owner may be unable to renew it
+                self._watched_leases.pop(token.key, None)  # its owner may be unable to renew it
                 raise
             elapsed_seconds = get_time() - last_response_at
             last_response_at = get_time()
             # At the first poll, `watched` may be from an earlier delivery, and so proves no recent renewal.
-            is_renewed = has_polled and watched.expires_at_ms not in (_NO_EXPIRY, claim.expires_at_ms)
-            if claim.state is not ClaimState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
-                self._watched_claims.pop(token.key, None)
-                return claim
-            watched = watched.after_poll(claim, elapsed_seconds)
+            is_renewed = has_polled and watched.expires_at_ms not in (_NO_EXPIRY, lookup.expires_at_ms)
+            if lookup.state is not KeyState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
+                self._watched_leases.pop(token.key, None)
+                return lookup
+            watched = watched.after_poll(lookup, elapsed_seconds)
             has_polled = True
-            self._remember_watched_claim(token.key, watched)
+            self._remember_watched_lease(token.key, watched)
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 
-    def _should_give_up(self, token: ClaimToken, call_deadline: float, is_renewed: bool) -> bool:
+    def _should_give_up(self, token: LeaseToken, call_deadline: float, is_renewed: bool) -> bool:
         """Return whether a message stops waiting for a key that another message still holds.
 
         A long job stops once a renewal shows that the key's owner is alive. A request-reply call stops at
@@ -322,36 +322,36 @@ class IdempotencyGuard:
             return True
         return not token.is_durable and self._clock.monotonic() >= call_deadline
 
-    def _remember_watched_claim(self, key: IdempotencyKey, watched: _WatchedClaim) -> None:
-        self._watched_claims[key] = watched
-        if len(self._watched_claims) > MAX_WATCHED_CLAIMS:
-            oldest_key = next(iter(self._watched_claims))
-            del self._watched_claims[oldest_key]
+    def _remember_watched_lease(self, key: IdempotencyKey, watched: _WatchedLease) -> None:
+        self._watched_leases[key] = watched
+        if len(self._watched_leases) > MAX_WATCHED_LEASES:
+            oldest_key = next(iter(self._watched_leases))
+            del self._watched_leases[oldest_key]
 
-    def _to_claim_result(self, claim: IdempotencyClaim, token: ClaimToken) -> ClaimResult:
-        match claim.state:
-            case ClaimState.NEW:
-                return ClaimAcquired(token, claim.retry_state)
-            case ClaimState.REUSED:
+    def _to_acquire_result(self, lookup: KeyLookup, token: LeaseToken) -> AcquireResult:
+        match lookup.state:
+            case KeyState.NEW:
+                return LeaseAcquired(token, lookup.retry_state)
+            case KeyState.REUSED:
                 return KEY_REUSED_PROBLEM
-            case ClaimState.RUNNING if token.is_long_job:
+            case KeyState.RUNNING if token.is_long_job:
                 return unavailable_problem("another message with this idempotency key is still in progress")
-            case ClaimState.RUNNING:
+            case KeyState.RUNNING:
                 return unavailable_problem(
                     "another message with this idempotency key has been in progress "
                     f"for more than {self._lease_seconds:g} s"
                 )
-            case ClaimState.NOT_STORED:
+            case KeyState.NOT_STORED:
                 return not_stored_problem(
-                    f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
+                    f"this idempotency key was processed with status {lookup.status}, but the response was not stored: "
                     "it exceeded MESHQ_MAX_BODY or the store's quota, or was evicted to make room"
                 )
             case _:  # DONE
-                return self._decode_response(claim, token)
+                return self._decode_response(lookup, token)
 
-    def _decode_response(self, claim: IdempotencyClaim, token: ClaimToken) -> StoredResponse | Problem:
+    def _decode_response(self, lookup: KeyLookup, token: LeaseToken) -> StoredResponse | Problem:
         try:
-            original_response = decode_stored_response(claim.response, token.credentials_hash)
+            original_response = decode_stored_response(lookup.response, token.credentials_hash)
         except DecodeError as error:
             logger.warning(
                 "cannot decode the stored response for the idempotency key of message %s: %s", token.message_id, error
@@ -370,52 +370,52 @@ class IdempotencyGuard:
         )
         return StoredResponse(response, original_response.served_by)
 
-    def _keep_renewing(self, token: ClaimToken) -> None:
-        self._active_claims.add(token)
-        if not self._is_renewing_claims:
-            self._is_renewing_claims = True
-            self._renewal_tasks.start(self._renew_loop(), "renew idempotency claims")
+    def _keep_renewing(self, token: LeaseToken) -> None:
+        self._active_leases.add(token)
+        if not self._is_renewing_leases:
+            self._is_renewing_leases = True
+            self._renewal_tasks.start(self._renew_loop(), "renew idempotency leases")
 
     async def _renew_loop(self) -> None:
         try:
-            while self._active_claims:
+            while self._active_leases:
                 await asyncio.sleep(RENEW_INTERVAL_SECONDS)
-                await asyncio.gather(*[self._renew_claim(token) for token in self._active_claims])
+                await asyncio.gather(*[self._renew_lease(token) for token in self._active_leases])
         finally:
-            self._is_renewing_claims = False
+            self._is_renewing_leases = False
 
-    async def _renew_claim(self, token: ClaimToken) -> None:
-        if token not in self._active_claims:  # settled in the meantime; renewing would claim the key again
+    async def _renew_lease(self, token: LeaseToken) -> None:
+        if token not in self._active_leases:  # settled in the meantime; renewing would acquire the key again
             return
         with suppress(StoreUnavailableError):
-            claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds)
-            # Claiming again as the same owner renews the claim. NEW means that this owner holds it, also for a renewal.
-            is_still_owner = claim.state is ClaimState.NEW
+            lookup = await self._store.acquire_key(token.key, token.owner, self._lease_seconds)
+            # Acquiring the key again as the same owner renews the lease. NEW means that this owner holds it.
+            is_still_owner = lookup.state is KeyState.NEW
             if not is_still_owner:  # another message has taken the key over
-                self._active_claims.discard(token)
+                self._active_leases.discard(token)
 
-    def _track_unconfirmed_claim(self, token: ClaimToken) -> None:
-        """Release, in the background, a claim whose request to the store failed or was cancelled.
+    def _track_unconfirmed_lease(self, token: LeaseToken) -> None:
+        """Release, in the background, a lease whose request to the store failed or was cancelled.
 
-        Such a claim is *unconfirmed*: the store may have granted it, and it would then hold up the message's retry.
+        Such a lease is *unconfirmed*: the store may have granted it, and it would then hold up the message's retry.
         """
-        if not self._unconfirmed_claims:
-            self._write_tasks.start(self._release_unconfirmed_claims(), "release unconfirmed claims")
-        elif len(self._unconfirmed_claims) >= MAX_UNCONFIRMED_CLAIMS:
+        if not self._unconfirmed_leases:
+            self._write_tasks.start(self._release_unconfirmed_leases(), "release unconfirmed leases")
+        elif len(self._unconfirmed_leases) >= MAX_UNCONFIRMED_LEASES:
             return
-        self._unconfirmed_claims[token] = self._clock.monotonic() + self._lease_seconds
+        self._unconfirmed_leases[token] = self._clock.monotonic() + self._lease_seconds
 
-    async def _release_unconfirmed_claims(self) -> None:
-        while self._unconfirmed_claims:
-            token, deadline = next(iter(self._unconfirmed_claims.items()))
+    async def _release_unconfirmed_leases(self) -> None:
+        while self._unconfirmed_leases:
+            token, deadline = next(iter(self._unconfirmed_leases.items()))
             release_key = KeyWrite(key=token.key, owner=token.owner)
             if self._clock.monotonic() >= deadline or await self._try_write(release_key):
-                del self._unconfirmed_claims[token]
+                del self._unconfirmed_leases[token]
             else:
                 await asyncio.sleep(MAX_BACKOFF_SECONDS / 2)
 
-    def _finish_claim(self, token: ClaimToken, write: KeyWrite, delivery: Delivery | None) -> asyncio.Future[None]:
-        self._active_claims.discard(token)
+    def _finish_lease(self, token: LeaseToken, write: KeyWrite, delivery: Delivery | None) -> asyncio.Future[None]:
+        self._active_leases.discard(token)
         self.unwritten[token] = write
         first_write_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write_tasks.start(
@@ -424,7 +424,7 @@ class IdempotencyGuard:
         return first_write_future
 
     async def _write_with_retries(
-        self, token: ClaimToken, first_write_future: asyncio.Future[None], delivery: Delivery | None
+        self, token: LeaseToken, first_write_future: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
         """Retry a write for one lease period. `delivery` is only kept alive, together with its memory reservation."""
         write = self.unwritten[token]

@@ -110,7 +110,7 @@ class RecordOutages:
         return is_new or seconds >= MAX_OUTAGE_SECONDS
 
     def may_hide_start(self, accepted_ms: int) -> bool:
-        """Return whether a job was accepted during an outage that has only just ended, and so may start unclaimed."""
+        """Return whether a job was accepted during an outage that has just ended, and so may start without a lease."""
         now = self._clock.monotonic()
         started_at = min(self._redis_lost_at, self._latest_start if now < self._recovered_at else math.inf)
         return self._clock.mesh_ms() - accepted_ms <= (now - started_at) * 1000 + CLOCK_TOLERANCE_MS

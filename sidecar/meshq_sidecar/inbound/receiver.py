@@ -14,7 +14,7 @@ from meshq.core.names import topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.messaging.calls.holder import Holder
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.settings import Settings
 from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.calls.direct import DirectRequests
@@ -52,7 +52,7 @@ class Receiver:
         settings: Settings,
         holder: Holder,
         topics: tuple[str, ...],
-        claim_check: ClaimCheck,
+        body_store: BodyStore,
     ) -> None:
         self._context = context
         self._policy_updated_ms: int | None = None
@@ -60,7 +60,7 @@ class Receiver:
         """This service's instances in the latest snapshot; None if that is stale."""
         self.admission = context.admission
         self.jobs = JobTracker(context)
-        bodies = StoredBodies(context, claim_check, settings.max_stream_body)
+        bodies = StoredBodies(context, body_store, settings.max_stream_body)
         self.dispatcher = DispatcherElection(
             context, lambda: build_sorting_stack(context, self.jobs, self._limiter, bodies)
         )
@@ -68,7 +68,7 @@ class Receiver:
         self.parents = Parents(context, self.jobs, self._limiter, settings.result_ttl)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         self.direct = DirectRequests(context, topic_name(settings.service, settings.service_version.major))
-        results = ResultWriter(context, claim_check, settings.result_ttl)
+        results = ResultWriter(context, body_store, settings.result_ttl)
         build_queue_stack = partial(build_stack, context, self.jobs, self._limiter, bodies)
         self.consumers = DurableConsumers(context, results, build_queue_stack)
         self.waiting_jobs = WaitingJobMonitor(context, self.jobs, self.consumers)

@@ -1,6 +1,6 @@
 """Stores the results of this service's jobs, and builds the callback requests for the app.
 
-The *store* is Redis. Bodies that do not fit into it go to the *object store*, which `ClaimCheck` manages.
+The *store* is Redis. Bodies that do not fit into it go to the *object store*, which `BodyStore` manages.
 
 While the store is unavailable or full, a result stays unacknowledged and the write is retried every second. Requeueing
 it would count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
@@ -30,7 +30,7 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import callbacks_queue
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS
 from meshq.interfaces import BlobError, StoreFullError, StoreUnavailableError
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message
 
@@ -54,11 +54,11 @@ async def forward_callback(context: InboundContext, message: Message) -> Attempt
 class ResultWriter:
     """Verifies that the results of this service's jobs are authentic, and stores them for `result_ttl` seconds."""
 
-    def __init__(self, context: InboundContext, claim_check: ClaimCheck, result_ttl: float) -> None:
+    def __init__(self, context: InboundContext, body_store: BodyStore, result_ttl: float) -> None:
         self._context = context
         self._store = context.store
         self._service = context.identity.service
-        self._claim_check = claim_check
+        self._body_store = body_store
         self._result_ttl = result_ttl
         self._write_semaphore = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
         self._key_wait_revision: tuple[str, int] | None = None
@@ -101,7 +101,7 @@ class ResultWriter:
         was_body_moved = stored is not result  # the callback then uses the original body, not the stored object
         is_needed_by_callback = not was_body_moved and result.callback and is_authentic
         if blob is not None and not is_needed_by_callback:
-            self._claim_check.expire_result(blob, callee, result.id)
+            self._body_store.expire_result(blob, callee, result.id)
         if not result.callback:
             return None
         if not is_authentic:
@@ -151,7 +151,7 @@ class ResultWriter:
                     self._has_logged_outage = False
                     return result
                 assert isinstance(result, Response)
-                blob = await self._claim_check.put_result(result.body, result.id)
+                blob = await self._body_store.put_result(result.body, result.id)
                 result = replace(result, body=b"", blob=blob)
             except (StoreUnavailableError, BlobError) as error:
                 await self._wait_before_retry(error)
@@ -165,7 +165,7 @@ class ResultWriter:
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""
         status = result.status if isinstance(result, Response) else as_result_response(result, "GET").status
-        has_object_store = self._claim_check.is_enabled
+        has_object_store = self._body_store.is_enabled
         can_move_body = has_object_store and isinstance(result, Response) and bool(result.body)
         quota_factor = None
         if has_object_store:

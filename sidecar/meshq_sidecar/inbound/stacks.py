@@ -172,7 +172,7 @@ def _list_admission_layers(
         # After the slot, because all instances share the permits, and a rate limits the starts that the app sees.
         limiter.enforce if source.holds_jobs else None,
         # Last, because it records the job as running, and the loss of this instance then counts as a crash.
-        jobs.claim if source.holds_jobs else None,
+        jobs.acquire if source.holds_jobs else None,
     ]
 
 

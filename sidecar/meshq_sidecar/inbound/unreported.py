@@ -82,7 +82,7 @@ async def _try_finish_job(
         submission=request.durable.submission,
         replays=request.replays,
         instance=identity.instance,
-        claimed_ms=now_ms,
+        acquired_ms=now_ms,
         finished_ms=now_ms,
         reason=letter.reason,
     )

@@ -144,7 +144,7 @@ class LostOutcomeDetector:
             submission=record.submission,
             major=record.major,
             instance=record.instance,
-            claimed_ms=record.claimed_ms,
+            acquired_ms=record.acquired_ms,
             status=record.status,
             reason=record.reason,
         )

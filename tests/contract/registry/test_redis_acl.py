@@ -34,8 +34,8 @@ from meshq.core.subscriptions.replay_spec import build_replay_spec
 from meshq.interfaces import (
     BROADCAST_START,
     BroadcastChannel,
-    ClaimState,
-    IdempotencyClaim,
+    KeyLookup,
+    KeyState,
     RegistryPermissionError,
     RegistryUnavailableError,
     RequestRecord,
@@ -147,9 +147,9 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             assert await control.pause("orders", "a", "an operator", None, None)
             assert get_only_instance(await callers.snapshot()).state is InstanceState.PAUSED
 
-            assert await store.claim_key(KEY, "a", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NEW)
+            assert await store.acquire_key(KEY, "a", LONG_TTL_SECONDS) == KeyLookup(KeyState.NEW)
             await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
-            assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
+            assert await store.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.DONE, b"yes")
             await callers_store.add_signing_key("shop", b"key", LONG_TTL_SECONDS)
             assert await callers_store.list_signing_keys("shop") == {b"key"}
             await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
@@ -214,7 +214,7 @@ async def test_service_can_evict_but_not_read_the_responses_of_another(
         await shop.unpin_responses("origin")
         await shop.put_result("shop", "r", "orders", bytes(6000), 200)
 
-        assert await orders.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NOT_STORED, status=200)
+        assert await orders.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
 
 
 async def test_service_acl_denies_access_to_other_services_data(users: ServiceUsers) -> None:
@@ -222,7 +222,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))
         await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
         await registry.sync_subscriptions("orders", [PAID])
-        await store.claim_key(KEY, "a", LONG_TTL_SECONDS)
+        await store.acquire_key(KEY, "a", LONG_TTL_SECONDS)
         await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
         await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
         await store.update_jobs("orders", "billing", {"r": Accept()})
@@ -292,7 +292,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         with pytest.raises(RegistryUnavailableError, match="denied a command"):
             await registry.register(make_instance(service="postgres"))
         with pytest.raises(StoreUnavailableError, match="denied a command"):
-            await store.claim_key(KEY, "evil", LONG_TTL_SECONDS)
+            await store.acquire_key(KEY, "evil", LONG_TTL_SECONDS)
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
 

@@ -22,8 +22,8 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.interfaces import (
     BroadcastChannel,
-    ClaimState,
-    IdempotencyClaim,
+    KeyLookup,
+    KeyState,
     Registry,
     RegistryPermissionError,
     RegistryUnavailableError,
@@ -102,13 +102,13 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
     await registry.deregister("orders", "a", generation)
     assert await registry.retire("orders", 2)
     for n in range(5):
-        assert await store.claim_key(
-            IdempotencyKey(f"service-{n}", "k", "d"), "me", LONG_TTL_SECONDS
-        ) == IdempotencyClaim(ClaimState.NEW)
+        assert await store.acquire_key(IdempotencyKey(f"service-{n}", "k", "d"), "me", LONG_TTL_SECONDS) == KeyLookup(
+            KeyState.NEW
+        )
         await store.complete_key(IdempotencyKey(f"service-{n}", "k", "d"), "me", b"yes", 200, LONG_TTL_SECONDS)
-        assert await store.claim_key(
-            IdempotencyKey(f"service-{n}", "k", "d"), "you", LONG_TTL_SECONDS
-        ) == IdempotencyClaim(ClaimState.DONE, b"yes")
+        assert await store.acquire_key(IdempotencyKey(f"service-{n}", "k", "d"), "you", LONG_TTL_SECONDS) == KeyLookup(
+            KeyState.DONE, b"yes"
+        )
         await store.put_result("shop", f"r{n}", f"service-{n}", b"result", 200)
         assert await store.get_request("shop", f"r{n}") == RequestRecord(b"result", f"service-{n}")
 

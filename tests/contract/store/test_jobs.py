@@ -117,7 +117,7 @@ async def test_report_without_an_attempt_keeps_what_the_last_attempt_recorded(st
 
 async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
     record = await apply(
-        await stores.connect(), "j1", held(), held(instance="b", claimed_ms=2), released(JobState.QUEUED)
+        await stores.connect(), "j1", held(), held(instance="b", acquired_ms=2), released(JobState.QUEUED)
     )
     assert record
     assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)

@@ -13,7 +13,7 @@ from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.job_updates import Accept, Cancel, Read, Report
 from meshq.core.jobs import JobQuery, JobState
-from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
+from meshq.interfaces import KeyLookup, KeyState, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
@@ -26,7 +26,7 @@ from tests.support.servers.redis import RedisServer
 
 pytestmark = pytest.mark.redis
 
-NEW = IdempotencyClaim(ClaimState.NEW)
+NEW = KeyLookup(KeyState.NEW)
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def stores(redis_url: str) -> RedisStoreBackend:
 
 def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
     return [
-        lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS),
+        lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS),
         lambda: store.complete_key(IdempotencyKey("orders", "k", "d"), "a", b"yes", 200, LONG_TTL_SECONDS),
         lambda: store.release_key(IdempotencyKey("orders", "k", "d"), "a"),
         lambda: store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS),
@@ -185,7 +185,7 @@ async def test_lua_functions_are_reloaded_after_function_flush(stores: RedisStor
             await operation()
         await client.function_flush()
     outcomes = await asyncio.gather(*(operation() for operation in all_operations(store)))
-    assert outcomes[0] == IdempotencyClaim(ClaimState.DONE, b"yes")
+    assert outcomes[0] == KeyLookup(KeyState.DONE, b"yes")
     assert outcomes[5] == RequestRecord(b"result", "orders")
 
 
@@ -194,14 +194,14 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
     store = await backend.connect()
     try:
         await store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS)
-        assert await store.claim_key(key, "a", LONG_TTL_SECONDS) == NEW
+        assert await store.acquire_key(key, "a", LONG_TTL_SECONDS) == NEW
         async with backend.redis() as client:
             await client.config_set("maxmemory", 1)
             for write in (
                 store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS),
                 store.put_result("shop", "r2", "orders", b"result", 200),
                 store.put_result("shop", "r", "orders", bytes(2**20), 200),
-                store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
+                store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
                 store.put_offset("new", 1, LONG_TTL_SECONDS),
             ):
                 with pytest.raises(StoreFullError, match=r"is full and rejects writes: raise its maxmemory$"):
@@ -211,9 +211,7 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             for operation in operations:
                 await operation()
             assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
-            assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(
-                ClaimState.NOT_STORED, status=200
-            )
+            assert await store.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
 
             await store.update_jobs("ocr", "shop", {f"j{n}": Accept() for n in range(200)})
             assert sum((await store.count_jobs(JobQuery(service="ocr"), 0)).values()) == 100
@@ -224,7 +222,7 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
 
             await client.execute_command("ACL", "SETUSER", "default", "-info")
             with pytest.raises(StoreFullError):
-                await store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
+                await store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
             with pytest.raises(StoreFullError):
                 await store.put_result("shop", "r2", "orders", b"result", 200)
             await client.config_set("maxmemory", 0)
@@ -302,16 +300,16 @@ async def test_idempotency_key_evicted_by_redis_is_not_treated_as_new(
         try:
             store = await backend.connect()
             assert "maxmemory-policy to noeviction" in caplog.text
-            assert await store.claim_key(handled, "a", LONG_TTL_SECONDS) == NEW
+            assert await store.acquire_key(handled, "a", LONG_TTL_SECONDS) == NEW
             await store.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
             while await client.keys("meshq:*:dedup:*"):
                 # use one connection, because client buffers count toward maxmemory
                 await client.set(f"{random.random()}", b"x" * 2**16, ex=600)
             with pytest.raises(StoreUnavailableError, match="meshq cannot determine whether this call is a duplicate"):
-                await store.claim_key(handled, "b", LONG_TTL_SECONDS)
+                await store.acquire_key(handled, "b", LONG_TTL_SECONDS)
             await client.config_set("maxmemory-policy", "noeviction")
             await client.config_set("maxmemory", 0)
-            assert await store.claim_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS) == NEW
+            assert await store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS) == NEW
         finally:
             await backend.close()
 
@@ -385,7 +383,7 @@ async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(sto
             await store.complete_key(key, "a", bytes(2 * 2**20), 201, LONG_TTL_SECONDS)
         finally:
             await client.config_set("proto-max-bulk-len", limit["proto-max-bulk-len"])
-    assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NOT_STORED, status=201)
+    assert await store.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=201)
 
 
 async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBackend) -> None:
@@ -419,7 +417,7 @@ async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
 ) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
-    await store.claim_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS)
+    await store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS)
     async with stores.redis() as client:
         keys = {key.decode() for key in await client.keys()}
         lasting = {key for key in keys if await client.pttl(key) < 0}

@@ -39,7 +39,7 @@ async def check_store(store: Store, name: str) -> None:
     for origin in ("", "origin"):
         key = IdempotencyKey("orders", name + origin, "d", origin=origin)
         await store.complete_key(key, "a", b"response", 200, LONG_TTL_SECONDS)
-        assert (await store.claim_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
+        assert (await store.acquire_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
 
     updates = {"job": Cancel(cancelled_by="caller"), name: Accept(due_ms=2**42)}
     records = await store.update_jobs("orders", "shop", updates, lost_until_ms=1)

@@ -7,26 +7,26 @@ from collections import Counter
 import pytest
 
 from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, IdempotencyKey, RetentionLimits
-from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store
+from meshq.interfaces import KeyLookup, KeyState, RequestRecord, Store
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, StoreBackend
 
 NEW, RUNNING, REUSED = (
-    IdempotencyClaim(ClaimState.NEW),
-    IdempotencyClaim(ClaimState.RUNNING),
-    IdempotencyClaim(ClaimState.REUSED),
+    KeyLookup(KeyState.NEW),
+    KeyLookup(KeyState.RUNNING),
+    KeyLookup(KeyState.REUSED),
 )
 KEY = IdempotencyKey("orders", "k", "d")
 
 
-def done_claim(response: bytes) -> IdempotencyClaim:
-    return IdempotencyClaim(ClaimState.DONE, response)
+def done_lookup(response: bytes) -> KeyLookup:
+    return KeyLookup(KeyState.DONE, response)
 
 
-def not_stored_claim(status: int) -> IdempotencyClaim:
-    return IdempotencyClaim(ClaimState.NOT_STORED, status=status)
+def not_stored_lookup(status: int) -> KeyLookup:
+    return KeyLookup(KeyState.NOT_STORED, status=status)
 
 
-async def claim(
+async def acquire(
     store: Store,
     owner: str,
     scope: str = "k",
@@ -34,9 +34,9 @@ async def claim(
     lease: float = LONG_TTL_SECONDS,
     *,
     each: bool = False,
-) -> IdempotencyClaim:
-    """Claim the key, and return the claim without its expiry time."""
-    return (await store.claim_key(IdempotencyKey("orders", scope, digest, each), owner, lease))._replace(
+) -> KeyLookup:
+    """Acquire the key, and return the result without its expiry time."""
+    return (await store.acquire_key(IdempotencyKey("orders", scope, digest, each), owner, lease))._replace(
         expires_at_ms=0
     )
 
@@ -50,70 +50,70 @@ async def complete(
 # --- idempotency keys -------------------------------------------------------------------------------------------------
 
 
-async def test_first_claim_on_idempotency_key_wins_and_duplicates_get_stored_response(stores: StoreBackend) -> None:
+async def test_first_owner_of_idempotency_key_wins_and_duplicates_get_stored_response(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
-    assert await claim(a, "a") == NEW
-    assert await claim(b, "b") == RUNNING
+    assert await acquire(a, "a") == NEW
+    assert await acquire(b, "b") == RUNNING
     await complete(a, "a", b"\x00\xff the answer")
-    assert [await claim(store, owner) for store, owner in ((a, "a"), (b, "b"))] == [
-        done_claim(b"\x00\xff the answer")
+    assert [await acquire(store, owner) for store, owner in ((a, "a"), (b, "b"))] == [
+        done_lookup(b"\x00\xff the answer")
     ] * 2
 
 
-async def test_idempotency_claims_are_scoped_by_service_and_key(stores: StoreBackend) -> None:
+async def test_idempotency_leases_are_scoped_by_service_and_key(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert await claim(store, "a", "k1") == NEW
-    assert await claim(store, "b", "k2") == NEW
-    assert await store.claim_key(IdempotencyKey("billing", "k1", "d"), "b", LONG_TTL_SECONDS) == NEW
+    assert await acquire(store, "a", "k1") == NEW
+    assert await acquire(store, "b", "k2") == NEW
+    assert await store.acquire_key(IdempotencyKey("billing", "k1", "d"), "b", LONG_TTL_SECONDS) == NEW
 
 
-async def test_owner_can_renew_its_claim_on_idempotency_key(stores: StoreBackend) -> None:
+async def test_owner_can_renew_its_lease_on_idempotency_key(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert await claim(store, "a", lease=SHORT_TTL_SECONDS) == NEW
-    assert await claim(store, "a", lease=LONG_TTL_SECONDS) == NEW
+    assert await acquire(store, "a", lease=SHORT_TTL_SECONDS) == NEW
+    assert await acquire(store, "a", lease=LONG_TTL_SECONDS) == NEW
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await claim(store, "b") == RUNNING
+    assert await acquire(store, "b") == RUNNING
 
 
-async def test_expired_idempotency_claim_can_be_taken_by_next_owner(stores: StoreBackend) -> None:
+async def test_expired_idempotency_lease_can_be_taken_by_next_owner(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert await claim(store, "a", lease=SHORT_TTL_SECONDS) == NEW
+    assert await acquire(store, "a", lease=SHORT_TTL_SECONDS) == NEW
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await claim(store, "b") == NEW
+    assert await acquire(store, "b") == NEW
     # Late writes from the previous owner have no effect.
     await complete(store, "a", b"late")
     await store.release_key(KEY, "a")
-    assert await claim(store, "c") == RUNNING
+    assert await acquire(store, "c") == RUNNING
     await complete(store, "b", b"in time")
-    assert await claim(store, "c") == done_claim(b"in time")
+    assert await acquire(store, "c") == done_lookup(b"in time")
 
 
-async def test_claim_takeover_succeeds_only_if_claim_was_not_renewed(stores: StoreBackend) -> None:
+async def test_lease_takeover_succeeds_only_if_lease_was_not_renewed(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert await claim(store, "a") == NEW
-    observed = (await store.claim_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms
-    assert observed == (await store.claim_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms > 0
+    assert await acquire(store, "a") == NEW
+    observed = (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms
+    assert observed == (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms > 0
     await stores.advance(0.01)
-    assert await claim(store, "a") == NEW, "renewed"
-    later = await store.claim_key(KEY, "b", LONG_TTL_SECONDS, observed)
+    assert await acquire(store, "a") == NEW, "renewed"
+    later = await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, observed)
     assert later == RUNNING._replace(expires_at_ms=later.expires_at_ms)
     assert later.expires_at_ms > observed
-    assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS, later.expires_at_ms) == NEW
+    assert await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, later.expires_at_ms) == NEW
     await complete(store, "a", b"not lost, but late")
-    assert await claim(store, "a") == RUNNING
+    assert await acquire(store, "a") == RUNNING
 
 
-async def test_response_is_stored_even_if_the_idempotency_key_is_not_claimed(stores: StoreBackend) -> None:
+async def test_response_is_stored_even_if_the_idempotency_key_is_not_acquired(stores: StoreBackend) -> None:
     store = await stores.connect()
     await complete(store, "a")
-    assert await claim(store, "b") == done_claim(b"yes")
+    assert await acquire(store, "b") == done_lookup(b"yes")
 
 
 async def test_propagated_idempotency_key_is_tracked_separately_for_each_request_body(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert await claim(store, "a") == NEW
-    assert await claim(store, "b", digest="e", each=True) == NEW
-    assert await claim(store, "c", digest="f", each=True) == NEW
+    assert await acquire(store, "a") == NEW
+    assert await acquire(store, "b", digest="e", each=True) == NEW
+    assert await acquire(store, "c", digest="f", each=True) == NEW
     await store.complete_key(
         IdempotencyKey("orders", "k", "e", is_scoped_by_digest=True), "b", b"e", 200, LONG_TTL_SECONDS
     )
@@ -121,66 +121,66 @@ async def test_propagated_idempotency_key_is_tracked_separately_for_each_request
     await store.release_key(IdempotencyKey("orders", "k", "f", is_scoped_by_digest=True), "c")
     # The result is the same whether or not the lookup is per-digest.
     for each in (False, True):
-        assert await claim(store, "c", each=each) == done_claim(b"d")
-        assert await claim(store, "c", digest="e", each=each) == done_claim(b"e")
-    assert await claim(store, "c", digest="f") == REUSED
+        assert await acquire(store, "c", each=each) == done_lookup(b"d")
+        assert await acquire(store, "c", digest="e", each=each) == done_lookup(b"e")
+    assert await acquire(store, "c", digest="f") == REUSED
 
 
 async def test_first_stored_response_is_not_overwritten(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a")
+    await acquire(store, "a")
     await complete(store, "a", b"first")
     await complete(store, "a", b"second")
     await store.release_key(KEY, "a")
-    assert await claim(store, "a") == done_claim(b"first")
+    assert await acquire(store, "a") == done_lookup(b"first")
 
 
-async def test_released_idempotency_key_can_be_claimed_by_next_owner(stores: StoreBackend) -> None:
+async def test_released_idempotency_key_can_be_acquired_by_next_owner(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a")
+    await acquire(store, "a")
     await store.release_key(KEY, "b")
-    assert await claim(store, "b") == RUNNING
+    assert await acquire(store, "b") == RUNNING
     await store.release_key(KEY, "a")
-    assert await claim(store, "b", digest="another") == NEW
+    assert await acquire(store, "b", digest="another") == NEW
 
 
 async def test_retry_state_is_passed_to_next_attempt_of_same_request(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a")
+    await acquire(store, "a")
     await store.release_key(KEY, "b", "nothing: the key is another's")
     await store.release_key(KEY, "a", "why")
-    assert await claim(store, "b", digest="another") == NEW
+    assert await acquire(store, "b", digest="another") == NEW
     await store.release_key(IdempotencyKey("orders", "k", "another"), "b")
     for owner in ("b", "c"):  # b's attempt is lost without storing a retry state
-        assert await claim(store, owner) == NEW._replace(retry_state="why")
+        assert await acquire(store, owner) == NEW._replace(retry_state="why")
         await store.release_key(KEY, owner)
 
 
 async def test_running_or_completed_idempotency_key_cannot_be_reused_with_different_body(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a")
-    assert await claim(store, "b", digest="e") == REUSED
-    assert await claim(store, "a", digest="e") == REUSED
+    await acquire(store, "a")
+    assert await acquire(store, "b", digest="e") == REUSED
+    assert await acquire(store, "a", digest="e") == REUSED
     await complete(store, "a")
-    assert await claim(store, "b", digest="e") == REUSED
-    assert await claim(store, "b") == done_claim(b"yes")
+    assert await acquire(store, "b", digest="e") == REUSED
+    assert await acquire(store, "b") == done_lookup(b"yes")
 
 
 async def test_idempotency_key_can_be_reused_after_its_ttl(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a", lease=SHORT_TTL_SECONDS)
+    await acquire(store, "a", lease=SHORT_TTL_SECONDS)
     await complete(store, "a", window=2 * SHORT_TTL_SECONDS)
     await stores.advance(3 * SHORT_TTL_SECONDS)
-    assert await claim(store, "b", digest="another") == NEW
+    assert await acquire(store, "b", digest="another") == NEW
 
 
 @pytest.mark.parametrize("size", [0, MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES + 1])
 async def test_only_status_is_stored_for_empty_or_oversized_response(stores: StoreBackend, size: int) -> None:
     store = await stores.connect()
-    await claim(store, "a")
+    await acquire(store, "a")
     await store.complete_key(KEY, "a", bytes(size), 201, LONG_TTL_SECONDS)
-    assert await claim(store, "b") == not_stored_claim(201)
-    assert await claim(store, "b", digest="e") == REUSED
+    assert await acquire(store, "b") == not_stored_lookup(201)
+    assert await acquire(store, "b", digest="e") == REUSED
 
 
 @pytest.mark.long
@@ -188,9 +188,9 @@ async def test_only_status_is_stored_for_empty_or_oversized_response(stores: Sto
 async def test_response_of_maximum_size_is_stored(stores: StoreBackend) -> None:
     store = await stores.connect()
     largest = random.Random(1).randbytes(MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES)
-    await claim(store, "a")
+    await acquire(store, "a")
     await complete(store, "a", largest)
-    assert await claim(store, "b") == done_claim(largest)
+    assert await acquire(store, "b") == done_lookup(largest)
 
 
 @pytest.mark.on_disk
@@ -202,9 +202,9 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
             await store.put_result(service, f"r{number}", "orders", bytes(400), 200)
         assert await store.get_request(service, "r0") == RequestRecord(bytes(400), "orders")
         assert await store.get_request(service, "r39") == RequestRecord(None, "orders", status=200)
-    await claim(store, "a")
+    await acquire(store, "a")
     await complete(store, "a", bytes(400))
-    assert await claim(store, "b") == done_claim(bytes(400))
+    assert await acquire(store, "b") == done_lookup(bytes(400))
 
 
 async def store_responses(store: Store, service: str, count: int, size: int, origin: str = "") -> list[IdempotencyKey]:
@@ -215,9 +215,9 @@ async def store_responses(store: Store, service: str, count: int, size: int, ori
 
 
 async def have_responses(store: Store, keys: list[IdempotencyKey]) -> list[bool]:
-    claims = [await store.claim_key(key, "b", LONG_TTL_SECONDS) for key in keys]
-    assert all(each.response or each == not_stored_claim(200) for each in claims), "every key stays handled"
-    return [bool(each.response) for each in claims]
+    lookups = [await store.acquire_key(key, "b", LONG_TTL_SECONDS) for key in keys]
+    assert all(each.response or each == not_stored_lookup(200) for each in lookups), "every key stays handled"
+    return [bool(each.response) for each in lookups]
 
 
 @pytest.mark.parametrize("size", [10_000, 100_000])
@@ -266,7 +266,7 @@ async def test_concurrent_duplicates_all_get_the_first_large_response(stores: St
     store, response = await stores.connect(), bytes(2**20)
     await complete(store, "a", response)
     await complete(store, "b", b"late" * 2**16)
-    assert await asyncio.gather(*(claim(store, f"c{n}") for n in range(20))) == [done_claim(response)] * 20
+    assert await asyncio.gather(*(acquire(store, f"c{n}") for n in range(20))) == [done_lookup(response)] * 20
 
 
 async def test_data_that_cannot_fit_keeps_only_its_status_and_evicts_nothing(stores: StoreBackend) -> None:
@@ -282,30 +282,30 @@ async def test_data_that_cannot_fit_keeps_only_its_status_and_evicts_nothing(sto
 async def test_ignored_duplicate_writes_do_not_use_storage_quota(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=1500)
     store = await stores.connect()
-    await claim(store, "somebody", "taken")
+    await acquire(store, "somebody", "taken")
     for _ in range(5):
         await complete(store, "nobody", bytes(900), "taken")
         await store.put_result("shop", "r", "orders", bytes(500), 200)
-    await claim(store, "a")
+    await acquire(store, "a")
     await complete(store, "a", bytes(500))
-    assert await claim(store, "b") == done_claim(bytes(500))
+    assert await acquire(store, "b") == done_lookup(bytes(500))
 
 
-async def test_exactly_one_of_many_concurrent_claims_succeeds(stores: StoreBackend) -> None:
+async def test_exactly_one_of_many_concurrent_owners_acquires_the_key(stores: StoreBackend) -> None:
     clients = [await stores.connect() for _ in range(4)]
-    observed = await asyncio.gather(*(claim(clients[n % 4], f"owner-{n}") for n in range(200)))
+    observed = await asyncio.gather(*(acquire(clients[n % 4], f"owner-{n}") for n in range(200)))
     assert Counter(observed) == {NEW: 1, RUNNING: 199}
 
 
 async def test_concurrent_operations_on_one_key_run_in_order(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await claim(store, "a", "first")
+    await acquire(store, "a", "first")
     await store.release_key(IdempotencyKey("orders", "first", "d"), "a")  # ensures that the functions are loaded
     observed = await asyncio.gather(
         store.release_key(IdempotencyKey("orders", "another", "d"), "a"),
-        claim(store, "a"),
+        acquire(store, "a"),
         store.release_key(KEY, "a"),
-        claim(store, "b"),
+        acquire(store, "b"),
     )
     assert observed == [None, NEW, None, NEW]
 

@@ -237,7 +237,7 @@ def _find_holder_losses(history: History, attempt: Attempt, until: float) -> lis
 def _find_lease_losses(history: History, first: Attempt, second: Attempt) -> list[Fault]:
     """Return the faults that let `second` start despite the lease, the permit or the success of `first`."""
     redis_faults = history.find_faults(REDIS_FAULTS, first.started_at - REDIS_RECONNECT_SECONDS, second.started_at)
-    # A sidecar that froze just after its claim starts the job when it resumes.
+    # A sidecar that froze just after acquiring the lease starts the job when it resumes.
     freezes = history.find_faults({"sidecar-freeze"}, second.started_at - SETTLE_SECONDS, second.started_at, second.pod)
     worse_faults = [fault for fault in redis_faults if fault.level == "worse"]
     return _find_holder_losses(history, first, second.started_at) + freezes + worse_faults

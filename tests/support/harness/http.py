@@ -171,7 +171,7 @@ class App:
         """If set, it gets each new request instead of `next_request`."""
         self._network = network
         self._timeout = timeout
-        self._unclaimed = deque[AppRequest]()
+        self._unread = deque[AppRequest]()
         self._arrived = asyncio.Event()
         self._listener: Any = None
 
@@ -187,10 +187,10 @@ class App:
     async def next_request(self) -> AppRequest:
         """Return the oldest request that this method has not returned yet. Time passes until there is one."""
         async with asyncio.timeout(self._timeout):
-            while not self._unclaimed:
+            while not self._unread:
                 self._arrived.clear()
                 await self._arrived.wait()
-        return self._unclaimed.popleft()
+        return self._unread.popleft()
 
     async def next_requests(self, count: int) -> list[AppRequest]:
         return [await self.next_request() for _ in range(count)]
@@ -233,7 +233,7 @@ class App:
         if self.handler is not None:
             self.handler(request)
         else:
-            self._unclaimed.append(request)
+            self._unread.append(request)
             self._arrived.set()
 
 

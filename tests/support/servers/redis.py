@@ -22,9 +22,9 @@ BASE_CONFIG = ROOT / "broker-config" / "redis.conf"
 START_TIMEOUT = 60
 """In seconds. Startup takes a fraction of a second, or about two in a container."""
 
-CLAIM_KEY = "meshq-tests:claim"
+MARKER_KEY = "meshq-tests:claim"
 """Marks an external Redis as holding only test data, so that a run can clean up after one that crashed."""
-CLAIM_SECONDS = 3600
+MARKER_SECONDS = 3600
 
 
 class RedisDatabases:
@@ -48,7 +48,7 @@ class RedisDatabases:
         if self._free is None:
             with redis.Redis.from_url(self.url) as client:
                 databases = int(client.config_get("databases")["databases"])
-            self._free = deque(f"{self.url}/{number}" for number in range(1, databases))  # 0 holds CLAIM_KEY
+            self._free = deque(f"{self.url}/{number}" for number in range(1, databases))  # 0 holds MARKER_KEY
         if not self._free:
             raise ServerUnavailableError(
                 "all Redis databases are reserved: a test did not return its database with `empty`"
@@ -87,12 +87,12 @@ def external_redis(url: str) -> Iterator[RedisDatabases]:
     name = f"meshq-redis-{os.getuid()}-{hashlib.sha256(address.encode()).hexdigest()[:16]}.lock"
     with Path(tempfile.gettempdir(), name).open("w") as lock, redis.Redis.from_url(server.url) as client:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if client.info("keyspace") and not client.exists(CLAIM_KEY):
+        if client.info("keyspace") and not client.exists(MARKER_KEY):
             raise ServerUnavailableError(
                 f"the Redis at {address} holds data, and the tests would delete it: use an empty server"
             )
         users = set(client.acl_users())
-        client.set(CLAIM_KEY, "", ex=CLAIM_SECONDS)
+        client.set(MARKER_KEY, "", ex=MARKER_SECONDS)
         try:
             yield server
         finally:

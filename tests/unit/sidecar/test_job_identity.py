@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from meshq.core.job_updates import Accept, Claim, StartDecision, decide_start
+from meshq.core.job_updates import Accept, Acquire, StartDecision, decide_start
 from meshq.core.jobs import JobQuery, JobRecord, JobState
 from meshq.core.protocol.message import CallOptions, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
@@ -85,10 +85,10 @@ async def test_submission_restarts_a_failed_job_at_once(
 @pytest.mark.parametrize(("created_ms", "decision"), [(9_500, StartDecision.START), (5_000, StartDecision.FINISHED)])
 def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, decision: StartDecision) -> None:
     failed = JobRecord(state=JobState.FAILED, finished_ms=10_000, submission="a")
-    claim = Claim(
-        created_ms=created_ms, submission="b", instance="i", holder="h", claimed_ms=0, lease_until_ms=1, attempt=1
+    command = Acquire(
+        created_ms=created_ms, submission="b", instance="i", holder="h", acquired_ms=0, lease_until_ms=1, attempt=1
     )
-    assert decide_start(failed, claim, attempt=1, now_ms=11_000) is decision
+    assert decide_start(failed, command, attempt=1, now_ms=11_000) is decision
 
 
 async def test_submission_renews_an_expired_result(harness: Harness) -> None:

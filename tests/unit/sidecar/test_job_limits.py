@@ -418,7 +418,7 @@ async def test_invalid_limit_is_rejected(harness: Harness, limit: Any) -> None:
     assert "limits" in response.json()["detail"]
 
 
-async def test_job_is_claimed_although_a_limit_defers_its_copy_at_the_same_time(harness: Harness) -> None:
+async def test_job_gets_its_lease_although_a_limit_defers_its_copy_at_the_same_time(harness: Harness) -> None:
     worker = await harness.start("orders")
     shop = await harness.start_client("shop")
     await harness.set_route("orders", limits=[{"concurrency": 1}])

@@ -22,7 +22,7 @@ from meshq.core.protocol.call import get_server_wait_seconds, parse_deadline_hea
 from meshq.core.protocol.message import is_valid_message_id
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Clock, HttpExchange, StoreFullError, StoreUnavailableError
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.jobs import CancelOutcome
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.api.jobs.listing import list_jobs, parse_job_query
@@ -63,13 +63,13 @@ class JobsApi:
         jobs: SentJobs,
         waits: JobWaits,
         clock: Clock,
-        claim_check: ClaimCheck,
+        body_store: BodyStore,
         get_receiver: Callable[[], Receiver],
     ) -> None:
         self._jobs = jobs
         self._waits = waits
         self._clock = clock
-        self._claim_check = claim_check
+        self._body_store = body_store
         self._get_receiver = get_receiver
         self._store_waiter_count = 0
         self._tasks = BackgroundTasks()
@@ -135,7 +135,7 @@ class JobsApi:
         job = await self._jobs.read(job_id)
         if job is None:
             return unknown_job_response(job_id)
-        return await result_response(job, self._claim_check, self._clock.mesh_ms())
+        return await result_response(job, self._body_store, self._clock.mesh_ms())
 
     async def get_result_or_events(self, job_id: str, request: HttpRequest) -> HttpResponse:
         """Return `get_result`, or a stream of server-sent events if the request asks for one."""
@@ -150,7 +150,7 @@ class JobsApi:
         if read.needs_record:
             response = resource_response(job, self._clock.mesh_ms())
         else:
-            response = await result_response(job, self._claim_check, self._clock.mesh_ms())
+            response = await result_response(job, self._body_store, self._clock.mesh_ms())
         if wait_seconds:
             response.headers.append((b"Preference-Applied", b"wait=%d" % wait_seconds))
         return response

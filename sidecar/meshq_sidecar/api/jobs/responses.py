@@ -10,7 +10,7 @@ from meshq.core.http import HttpResponse, json_response, problem_response
 from meshq.core.jobs import Job, describe_job
 from meshq.core.labels import split_labels
 from meshq.interfaces import BlobError, BlobMissingError, BlobUnavailableError, StoreUnavailableError
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq_sidecar.api.jobs.sent_jobs import SentJob, decode_result
 
 
@@ -44,7 +44,7 @@ def describe_pending(job: SentJob, now_ms: int) -> dict[str, Any]:
     return body | job.record.describe(now_ms) | {"labels": split_labels(job.record.labels)}
 
 
-async def result_response(job: SentJob, claim_check: ClaimCheck, now_ms: int) -> HttpResponse:
+async def result_response(job: SentJob, body_store: BodyStore, now_ms: int) -> HttpResponse:
     """Return the app's response, or say why there is none. A body from the object store is the response's `stream`."""
     if not job.is_finished:
         response = json_response(describe_pending(job, now_ms), 202)
@@ -66,7 +66,7 @@ async def result_response(job: SentJob, claim_check: ClaimCheck, now_ms: int) ->
     if (blob := get_result_blob(result)) is None:
         return response
     try:
-        return response._replace(stream=await claim_check.open_result(blob, job.callee, job.id))
+        return response._replace(stream=await body_store.open_result(blob, job.callee, job.id))
     except BlobMissingError:
         detail = "the job's result is missing from the object store: check MESHQ_BLOB_URL of both services"
         return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)

@@ -19,7 +19,7 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from meshq.core.delivery.claim_check import make_job_blob_key
+from meshq.core.delivery.blob_keys import make_job_blob_key
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.results import (
     CANCELLED_REASON,
@@ -37,7 +37,7 @@ from meshq.interfaces import (
     StoreFullError,
     StoreUnavailableError,
 )
-from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWrite, JobWriter, apply_result, cancel_job
 from meshq.messaging.signing_keys import SigningKeys
@@ -103,7 +103,7 @@ class SentJobs:
         store: Holds the jobs and their results.
         clock: Provides the mesh time.
         service: Name of this service.
-        claim_check: Deletes the stored body of a cancelled job.
+        body_store: Deletes the stored body of a cancelled job.
         signing_keys: The keys from which the IDs and the object keys of jobs are derived.
         result_ttl: The lifetime of a result, in seconds.
         lost_outcomes: Decides when a job without a result stops being pending.
@@ -115,7 +115,7 @@ class SentJobs:
         store: Store,
         clock: Clock,
         service: str,
-        claim_check: ClaimCheck,
+        body_store: BodyStore,
         signing_keys: SigningKeys,
         result_ttl: float,
         lost_outcomes: LostOutcomeDetector,
@@ -127,7 +127,7 @@ class SentJobs:
         self._store = store
         self._clock = clock
         self._job_writer = JobWriter(store)
-        self._claim_check = claim_check
+        self._body_store = body_store
         self._signing_keys = signing_keys
         self.service = service
         self._unwritten_jobs: OrderedDict[str, _AcceptedJob] = OrderedDict()
@@ -284,19 +284,19 @@ class SentJobs:
         else:
             await self._job_writer.write_queued(callee, self.service, [job_id])  # it may reopen a failed job
             outcome = await cancel_job(self._store, callee, self.service, job_id, CANCELLED_BY_CALLER)
-            if outcome is CancelOutcome.CANCELLED and await self._may_have_started_unclaimed(job_id, callee):
+            if outcome is CancelOutcome.CANCELLED and await self._may_have_started_without_lease(job_id, callee):
                 outcome = CancelOutcome.REQUESTED
-        if outcome is CancelOutcome.CANCELLED and self._claim_check.is_enabled:  # the job may have a stored body
+        if outcome is CancelOutcome.CANCELLED and self._body_store.is_enabled:  # the job may have a stored body
             blob_key = make_job_blob_key(self.service, self._signing_keys.own_key, callee, job_id)
-            self._claim_check.delete_soon(str(blob_key))
+            self._body_store.delete_soon(str(blob_key))
         return outcome
 
-    async def _may_have_started_unclaimed(self, job_id: str, callee: str) -> bool:
+    async def _may_have_started_without_lease(self, job_id: str, callee: str) -> bool:
         if not self._outages.may_hide_start(accepted_ms=self._clock.mesh_ms()):  # saves a read
             return False
         job = await self._read_callee_record(job_id, callee)
         is_due = job.due_ms < self._clock.mesh_ms() + LEASE_MS
-        return is_due and not job.claimed_ms and self._outages.may_hide_start(job.created_ms)
+        return is_due and not job.acquired_ms and self._outages.may_hide_start(job.created_ms)
 
     async def _flush(self) -> bool:
         """Write the accepted jobs to the store. Return False if the store is unavailable."""

@@ -1,6 +1,6 @@
 """Processes each `Idempotency-Key` of a request-reply call once (see `meshq_sidecar.inbound.idempotency`).
 
-The first call claims the key, runs, and stores its response. A duplicate waits for that response. Streams need two
+The first call acquires the key, runs, and stores its response. A duplicate waits for that response. Streams need two
 additions: a streamed response is recorded while it is forwarded, and a streamed request body (an *upload*) is hashed,
 so that the reuse of a key with another body is detected.
 
@@ -62,9 +62,9 @@ class DeduplicateCalls:
         request = message.request
         upload = message.body_stream
         assert message.call is not None
-        claiming = guard.claim(request, message.source.topic, message.sender.idempotency_scope)
+        acquiring = guard.acquire(request, message.source.topic, message.sender.idempotency_scope)
         try:
-            result = await message.call.place.keep_during(claiming)  # a long wait frees the call's slot at the app
+            result = await message.call.place.keep_during(acquiring)  # a long wait frees the call's slot at the app
         except StoreFullError as error:
             raise ProblemError(unavailable_problem(str(error))) from error
         except StoreUnavailableError:

@@ -1,4 +1,4 @@
-"""The receiver's side of the claim check (docs/internals/claim-check.md).
+"""The receiver's handling of stored bodies (docs/internals/claim-check.md).
 
 A body that is too large for the broker is in an object store, and the message carries only a `BlobRef`. The sender
 chooses that reference, so it is checked: a forged one could read or delete another message's body.
@@ -16,7 +16,7 @@ from contextlib import aclosing, suppress
 from msgspec.structs import replace
 
 from meshq.core.blobs import BlobRef
-from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
+from meshq.core.delivery.blob_keys import MIRRORED_SUFFIX, BlobKey, BlobKind
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
@@ -33,7 +33,7 @@ from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import BlobError, BlobUnavailableError, StoreUnavailableError
-from meshq.messaging.durable.claim_check import BlobDeniedError, ClaimCheck, read_paced
+from meshq.messaging.durable.body_store import BlobDeniedError, BodyStore, read_paced
 from meshq.runtime.streams import StreamAbortedError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
@@ -52,15 +52,15 @@ class _ResponseTooLargeError(Exception):
 class StoredBodies:
     """The layers for bodies of up to `max_stream_body` bytes that travel through the object store."""
 
-    def __init__(self, context: InboundContext, claim_check: ClaimCheck, max_stream_body: int) -> None:
-        self.is_enabled = claim_check.is_enabled
+    def __init__(self, context: InboundContext, body_store: BodyStore, max_stream_body: int) -> None:
+        self.is_enabled = body_store.is_enabled
         self._clock = context.clock
         self._admission = context.admission
         self._service = context.identity.service
         self._verifies_callers = context.verifies_callers
         self._max_body = context.policy.max_body_bytes
         self._max_stream_body = max_stream_body
-        self._claim_check = claim_check
+        self._body_store = body_store
         self._mark_store = context.store
         self._is_object_store_unavailable = False
 
@@ -73,7 +73,7 @@ class StoredBodies:
         if isinstance(attempt.decision, Completion | CancelRequest):
             key = self._get_authorized_key(message, request.blob)
             if key is not None and key.kind != BlobKind.EVENT:
-                self._claim_check.start_cleanup(self._mark_and_delete(key))
+                self._body_store.start_cleanup(self._mark_and_delete(key))
         return attempt
 
     async def _mark_and_delete(self, key: BlobKey) -> None:
@@ -83,9 +83,9 @@ class StoredBodies:
             await self._mark_store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
             # The job's result URL or a mirrored copy may still need these bodies.
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
-                self._claim_check.delete_after_result_ttl(str(key))
+                self._body_store.delete_after_result_ttl(str(key))
             else:
-                await self._claim_check.delete(str(key))
+                await self._body_store.delete(str(key))
 
     def _get_mark_name(self, key: BlobKey) -> str:
         return f"attempts:meshq.{self._service}.finished:{key}"  # a prefix that the service's Redis user may write
@@ -122,7 +122,7 @@ class StoredBodies:
             failure.decision = SendToDeadLetters(dead_letters.TOO_LARGE, detail)
             return failure
         try:
-            body = await self._claim_check.store.open(ref)
+            body = await self._body_store.store.open(ref)
             self._is_object_store_unavailable = False
             try:
                 attempt = await inner(replace(message, body_stream=body))
@@ -133,8 +133,8 @@ class StoredBodies:
             # The download failed, so the app's response is void. `verify` reads the object again, and raises if it is
             # damaged. Otherwise the failure was temporary.
             if attempt.result_blob is not None:
-                self._claim_check.delete_soon(attempt.result_blob.key)
-            await self._claim_check.store.verify(ref)
+                self._body_store.delete_soon(attempt.result_blob.key)
+            await self._body_store.store.verify(ref)
             raise BlobUnavailableError(body.error)
         except BlobError as error:
             failure.decision = await self._decide_after_error(message.request, ref, error)
@@ -202,9 +202,9 @@ class StoredBodies:
                 buffered.append(chunk)
             if not is_completed(response.status):
                 return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY", response.status)
-            key = self._claim_check.make_key(BlobKind.RESULT, message.sender.name, message.request.id)
+            key = self._body_store.make_key(BlobKind.RESULT, message.sender.name, message.request.id)
             body = self._chain_chunks(stream, buffered, chunks)
-            attempt.result_blob = await self._claim_check.put(key, body, stream.length)
+            attempt.result_blob = await self._body_store.put(key, body, stream.length)
             return response
 
     async def _chain_chunks(

@@ -1,6 +1,6 @@
 """Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency`).
 
-The first message claims the key in Redis, runs, and stores its response. A duplicate completes with that response.
+The first message acquires the key in Redis, runs, and stores its response. A duplicate completes with that response.
 
 This is the layer for jobs and events. A layer is middleware: it passes a `Message` toward the app by calling `inner`,
 and returns the resulting `Attempt`.
@@ -32,7 +32,9 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     # original may also be a parked parent, whose timeout has stopped, and whose children need that prefetch.
     timeout = context.admission.timeouts.find_configured(message) or LONG_JOB_SECONDS
     is_long_job = timeout > LONG_JOB_SECONDS or bool(context.admission.parked)
-    result = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
+    result = await guard.acquire(
+        request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job
+    )
     if isinstance(result, Problem):
         raise ProblemError(result)
     if isinstance(result, StoredResponse):
@@ -55,7 +57,7 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
 async def _wait_until_app_has_capacity(context: InboundContext, message: Message) -> None:
     """Wait in line for one of the app's concurrent requests (a slot), and free it at once.
 
-    A key that is claimed long before its message can start would block other instances. But the slot is not kept,
+    A key that is acquired long before its message can start would block other instances. But the slot is not kept,
     because the wait for the key must not occupy the app. The layer `admit` takes a slot again.
     """
     with context.admission.request_slot(message) as slot:

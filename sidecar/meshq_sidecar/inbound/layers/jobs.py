@@ -1,11 +1,11 @@
 """Lets a job's record decide whether it runs (`meshq.core.job_updates.decide_start`), and keeps it up to date.
 
 The broker can deliver several messages for one job, but the job has one *record* in Redis. Before an attempt, this
-process *claims* the record. That makes it the job's *holder* for `LEASE_MS`, and turns the other messages away. A
-*report* is a later write, which renews that lease, gives it up or records the outcome.
+process *acquires* a lease on the record. That makes it the job's *holder* for `LEASE_MS`, and turns the other messages
+away. A *report* is a later write, which renews that lease, gives it up or records the outcome.
 
 A job passes three layers (middleware around `inner`): `hold` spans the message's stay in this instance, `watch` spans
-each attempt, and `claim` runs just before the app. `record_outcome` follows once the broker has confirmed the result.
+each attempt, and `acquire` runs just before the app. `record_outcome` follows once the broker has confirmed the result.
 
 A job has no connected caller, and any replica of the caller or an operator can cancel it. So a cancellation travels
 through the job's record, where it also outlasts a retry or a crash, instead of through this instance's queue.
@@ -37,7 +37,7 @@ from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.job_updates import (
     LEASE_MS,
     SUCCESSOR_GRACE_MS,
-    Claim,
+    Acquire,
     JobUpdate,
     Read,
     Report,
@@ -111,7 +111,7 @@ class TrackedJob:
 
 
 class JobTracker:
-    """The layers `hold`, `watch` and `claim`."""
+    """The layers `hold`, `watch` and `acquire`."""
 
     def __init__(self, context: InboundContext) -> None:
         self._context = context
@@ -123,9 +123,9 @@ class JobTracker:
         self._version = str(identity.version)
         self._instance = identity.instance
         self._holder_id = token_hex(4)
-        """Identifies this process in the records of the jobs that it has claimed."""
+        """Identifies this process in the records of the jobs whose lease it has acquired."""
         self._jobs: dict[DeliveryHandle, TrackedJob] = {}
-        self._claimed: dict[tuple[str, str], TrackedJob] = {}
+        self._leased_jobs: dict[tuple[str, str], TrackedJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
         self._waiting_since: dict[int, float] = {}
         """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
@@ -227,10 +227,10 @@ class JobTracker:
             await self._lease_without_attempt(job, attempt.request)
 
     async def _lease_without_attempt(self, job: TrackedJob, request: Request) -> None:
-        """Take the lease of a job that fails unclaimed. A cancellation would otherwise overtake its dead letter."""
+        """Take the lease of a job that fails without one. A cancellation would otherwise overtake its dead letter."""
         caller = job.message.sender.name
-        self._claimed[caller, request.id] = job
-        job.lease_report = replace(self._build_claim(job, request).to_report(), attempt=None, is_alone=False)
+        self._leased_jobs[caller, request.id] = job
+        job.lease_report = replace(self._build_acquire(job, request).to_report(), attempt=None, is_alone=False)
         records = await self._updates.submit(caller, (request.id, job.lease_report))
         if records and request.id in records:  # it has been cancelled since the record was read
             self._react_to_record(job, request, records[request.id])
@@ -242,7 +242,7 @@ class JobTracker:
         if job.cancelled_by != CANCELLED_BY_OPERATOR:  # the caller knows already, and a purge invokes no callbacks
             attempt.request = attempt.request.with_delivery(callback=b"")
 
-    async def claim(self, inner: Serve, message: Message) -> Attempt:
+    async def acquire(self, inner: Serve, message: Message) -> Attempt:
         """Start an attempt only if the record allows it, and with the attempt number that the record assigns.
 
         Raises:
@@ -252,34 +252,34 @@ class JobTracker:
             return await inner(message)
         request = message.request
         caller = message.sender.name
-        if self._outages.may_lack_reports(caller):  # a claim would take an expired lease over, so look first
+        if self._outages.may_lack_reports(caller):  # `Acquire` would take an expired lease over, so look first
             try:
                 if turned_away := await self.try_turn_away(message):
                     return turned_away
             except StoreUnavailableError:
                 if not self._outages.may_proceed_without_record(message):
                     raise
-        claimant = self._claimed.setdefault((caller, request.id), job)
-        if claimant is not job:  # this process has another message of the same job
+        leased_job = self._leased_jobs.setdefault((caller, request.id), job)
+        if leased_job is not job:  # this process has another message of the same job
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
-        claim = self._build_claim(job, request)
-        running = claim.to_report()
+        command = self._build_acquire(job, request)
+        running = command.to_report()
         try:
-            records = await self._updates.submit(caller, (request.id, claim))
+            records = await self._updates.submit(caller, (request.id, command))
         except asyncio.CancelledError:
-            self._withdraw_claim(job, running)
+            self._withdraw_acquire(job, running)
             raise
         if records is None and not self._outages.may_proceed_without_record(message):
             if self._writer.get(self._service, caller, request.id) is None:
-                self._withdraw_claim(job, running)
-            else:  # the claim was not sent, and the queued report of an earlier attempt must stay
+                self._withdraw_acquire(job, running)
+            else:  # the command was not sent, and the queued report of an earlier attempt must stay
                 self._release(job, report=None)
             raise StoreUnavailableError("the job's record is unreadable")
         if records is None:  # the start is reported in the background
             self._report(job, running)
             return await inner(message)
         record = records.get(request.id)
-        if record is None:  # the claim was granted as requested
+        if record is None:  # the lease was granted as requested
             job.lease_report = running
             return await inner(message)
         is_granted = record.holder == self._holder_id and record.lease_until_ms and not record.cancelled_by
@@ -291,8 +291,8 @@ class JobTracker:
             refusal = RetryAfterDelay(request, delay_seconds=1)
         return self._turn_away(message, request, refusal)
 
-    def _withdraw_claim(self, job: TrackedJob, running: Report) -> None:
-        """Give up a claim that has got no reply. It may have been granted, and must not look like a crash."""
+    def _withdraw_acquire(self, job: TrackedJob, running: Report) -> None:
+        """Withdraw an `Acquire` that has got no reply. It may have been granted, and must not look like a crash."""
         message = job.message
         # After a redelivery, only the record may know the attempt number.
         last_attempt = None if message.handle.delivery.redelivered else message.request.attempt - 1
@@ -301,7 +301,7 @@ class JobTracker:
     async def _continue_from_record(
         self, inner: Serve, message: Message, job: TrackedJob, running: Report, record: JobRecord
     ) -> Attempt:
-        """Run a claimed job whose record may know of more attempts, deferrals or crashes than its message."""
+        """Run a leased job whose record may know of more attempts, deferrals or crashes than its message."""
         request = replace(message.request, attempt=record.attempt)
         request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
         decision = self._decide_after_crash(request, record.crashes) if record.crashes else None
@@ -312,7 +312,7 @@ class JobTracker:
         return await inner(replace(message, request=request))
 
     async def try_turn_away(self, message: Message) -> Attempt | None:
-        """Turn a message away as `claim` would, without claiming it, or return None. Raises `StoreUnavailableError`."""
+        """Turn a message away as `acquire` would, without a lease, or return None. Raises `StoreUnavailableError`."""
         if (job := self._jobs.get(message.handle)) is None:
             return None
         request = message.request
@@ -336,7 +336,7 @@ class JobTracker:
         self._outages.on_failure(caller, error, probe=partial(self._writer.write_now, self._service, caller, reads))
 
     async def cancel_purged(self, inner: Serve, message: Message) -> Attempt:
-        """Cancel a job whose message was purged, unless the message may be only a copy. `claim` then decides."""
+        """Cancel a job whose message was purged, unless the message may be only a copy. `acquire` then decides."""
         job = self._jobs[message.handle]
         request = message.request
         record = await self._read_record(message)
@@ -368,7 +368,7 @@ class JobTracker:
 
     def find_running(self, job_id: str) -> TrackedJob | None:
         return next(
-            (job for job in self._claimed.values() if job.message.request.id == job_id and job.lease_report), None
+            (job for job in self._leased_jobs.values() if job.message.request.id == job_id and job.lease_report), None
         )
 
     def on_progress(self, message_id: str, progress: Progress) -> None:
@@ -416,10 +416,10 @@ class JobTracker:
         If the record shows a cancellation, this also sets `job.cancelled_by` and starts to cancel the job's children.
         """
         now_ms = self._clock.mesh_ms()
-        claimant = self._claimed.get((job.message.sender.name, request.id))
-        if claimant is not None and claimant is not job:
+        leased_job = self._leased_jobs.get((job.message.sender.name, request.id))
+        if leased_job is not None and leased_job is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
-        decision = decide_start(record, self._build_claim(job, request), request.attempt, now_ms)
+        decision = decide_start(record, self._build_acquire(job, request), request.attempt, now_ms)
         if decision is StartDecision.START and self._may_have_unreported_holder(job, record):
             return RetryAfterDelay(request, delay_seconds=1)
         if record is None or decision is StartDecision.START:
@@ -440,7 +440,7 @@ class JobTracker:
         message = job.message
         if job.lease_report is not None or not self._outages.may_lack_reports(message.sender.name):
             return False
-        if record is not None and record.claimed_ms:
+        if record is not None and record.acquired_ms:
             return record.lease_until_ms > 0 and record.holder != self._holder_id
         request = message.request
         always_needs_store = request.replays > 0 or should_deduplicate(request)
@@ -469,9 +469,9 @@ class JobTracker:
         # Suspects run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
-    def _build_claim(self, job: TrackedJob, request: Request) -> Claim:
+    def _build_acquire(self, job: TrackedJob, request: Request) -> Acquire:
         now_ms = self._clock.mesh_ms()
-        return Claim(
+        return Acquire(
             created_ms=request.durable.accepted_ms,
             path=get_job_path(request.target),
             submission=request.durable.submission,
@@ -480,7 +480,7 @@ class JobTracker:
             instance=self._instance,
             version=self._version,
             holder=self._holder_id,
-            claimed_ms=now_ms,
+            acquired_ms=now_ms,
             lease_until_ms=now_ms + LEASE_MS,
             attempt=request.attempt,
             is_alone=self._is_alone(request),
@@ -490,8 +490,8 @@ class JobTracker:
         """Give up the lease of a job that continues, or prepare the report that `record_outcome` writes."""
         now_ms = self._clock.mesh_ms()
         report = job.lease_report
-        if report is None:  # the job was not claimed, so the record keeps its attempt number
-            report = replace(self._build_claim(job, attempt.request).to_report(), attempt=None)
+        if report is None:  # no lease was acquired, so the record keeps its attempt number
+            report = replace(self._build_acquire(job, attempt.request).to_report(), attempt=None)
         status = None
         if attempt.outcome is not None:
             status = attempt.outcome.status or _NO_STATUS
@@ -525,18 +525,18 @@ class JobTracker:
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
     def _release(self, job: TrackedJob, report: Report | None) -> None:
-        """Forget this message's claim, and write `report`, if there is one, in the background."""
+        """Forget this message's lease, and write `report`, if there is one, in the background."""
         if report is not None:
             self._report(job, report)
         job.lease_report = None
         key = (job.message.sender.name, job.message.request.id)
-        if self._claimed.get(key) is job:
-            del self._claimed[key]
+        if self._leased_jobs.get(key) is job:
+            del self._leased_jobs[key]
 
     async def _execute_batch(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
         """Apply updates to job records. Return None if the store is unavailable.
 
-        Otherwise return, by job ID, only the records that need a reaction: the job is cancelled, or its claim was
+        Otherwise return, by job ID, only the records that need a reaction: the job is cancelled, or its `Acquire` was
         refused, got another attempt number or follows a crash.
         """
         try:
@@ -559,7 +559,7 @@ class JobTracker:
 
     def _renew_leases(self) -> None:
         now_ms = self._clock.mesh_ms()
-        for job in self._claimed.values():
+        for job in self._leased_jobs.values():
             report = job.lease_report
             if report is None:
                 continue
@@ -569,7 +569,7 @@ class JobTracker:
                 self._report(job, replace(report, lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
     async def _interrupt_cancelled_jobs(self) -> None:
-        # Skip the jobs that have only just arrived: their claim reveals a cancellation without an extra read.
+        # Skip the jobs that have only just arrived: their `Acquire` reveals a cancellation without an extra read.
         cutoff = self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
         jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
         reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _READ)) for job in jobs]
@@ -610,7 +610,8 @@ def _get_recheck_seconds(record: JobRecord, now_ms: int) -> int:
 def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str, JobUpdate]]:
     """Split a batch into writes that each have at most one update per job.
 
-    Two copies of a job can have updates in one batch. If one replaced the other's claim, that would seem to be granted.
+    Two copies of a job can have updates in one batch. If one replaced the other's `Acquire`, that would seem to be
+    granted.
     """
     writes: list[dict[str, JobUpdate]] = [{}]
     for job_id, update in batch:

@@ -65,7 +65,7 @@ def test_vector_file_is_up_to_date() -> None:
         (record(MINIMAL_HEADER | {"f": "a\nb"}), r"matching regex .* at `\$.f`"),
         (
             b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1),
-            "claims 4294967295 \\+ 4294967295 bytes, but only 0 remain",
+            "needs 4294967295 \\+ 4294967295 bytes, but only 0 remain",
         ),
     ],
 )
@@ -115,22 +115,22 @@ BOMBS = {
     "arrays in arrays": record(HEADER_START + b"\x91" * 1000 + b"\xc0"),
     "arrays in arrays, deeper than any stack": record(HEADER_START + b"\x91" * (MAX_RECORD_HEADER_BYTES - 6)),
     "maps in maps": record(HEADER_START + b"\x81\xa1a" * 1000 + b"\xc0"),
-    "arrays that claim to be long, one in the other": record(
+    "arrays that declare a great length, one in the other": record(
         (HEADER_START + b"\xdc\x04\x00" * MAX_RECORD_HEADER_BYTES)[:MAX_RECORD_HEADER_BYTES]
     ),
-    "an array that claims 2^32 - 1": record(HEADER_START + b"\xdd\xff\xff\xff\xff"),
-    "a map that claims 2^32 - 1": record(HEADER_START + b"\xdf\xff\xff\xff\xff"),
-    "a text that claims 2^32 - 1": record(HEADER_START + b"\xdb\xff\xff\xff\xff"),
-    "bytes that claim 2^32 - 1": record(HEADER_START + b"\xc6\xff\xff\xff\xff"),
-    "an extension that claims 2^32 - 1": record(HEADER_START + b"\xc9\xff\xff\xff\xff\x05"),
+    "an array that declares 2^32 - 1": record(HEADER_START + b"\xdd\xff\xff\xff\xff"),
+    "a map that declares 2^32 - 1": record(HEADER_START + b"\xdf\xff\xff\xff\xff"),
+    "a text that declares 2^32 - 1": record(HEADER_START + b"\xdb\xff\xff\xff\xff"),
+    "bytes that declare 2^32 - 1": record(HEADER_START + b"\xc6\xff\xff\xff\xff"),
+    "an extension that declares 2^32 - 1": record(HEADER_START + b"\xc9\xff\xff\xff\xff\x05"),
     "as many empty arrays as go in": record(
         (HEADER_START + b"\xdc\x04\x00" + (b"\xdc\x04\x00" + b"\x90" * 1024) * 300)[:MAX_RECORD_HEADER_BYTES]
     ),
     "as many empty maps as go in": record(
         (HEADER_START + b"\xdc\x04\x00" + (b"\xdc\x04\x00" + b"\x80" * 1024) * 300)[:MAX_RECORD_HEADER_BYTES]
     ),
-    "HTTP headers that claim 2^32 - 1": record(b"\x82\xa1k\xa1q\xa1h\xdd\xff\xff\xff\xff"),
-    "bodies that claim 2^32 - 1": record(MINIMAL_HEADER | {"am": ["", b"", "", b""]}, b"\xdd\xff\xff\xff\xff"),
+    "HTTP headers that declare 2^32 - 1": record(b"\x82\xa1k\xa1q\xa1h\xdd\xff\xff\xff\xff"),
+    "bodies that declare 2^32 - 1": record(MINIMAL_HEADER | {"am": ["", b"", "", b""]}, b"\xdd\xff\xff\xff\xff"),
     "15 MiB of nil as a header": record(b"\xc0" * 15 * MIB),
     "15 MiB of empty arrays as a header": record(b"\x90" * 15 * MIB),
     "a header said to be 15 MiB": b"\x01" + struct.pack(">II", 15 * MIB, 0) + b"\xdc\xff\xff" * 5 * MIB,

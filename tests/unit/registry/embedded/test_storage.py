@@ -13,7 +13,7 @@ from meshq.core.job_updates import Cancel
 from meshq.core.jobs import JobQuery
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad
 from meshq.core.registry.route_policy import Policy
-from meshq.interfaces import ClaimState, RequestRecord, StoreUnavailableError
+from meshq.interfaces import KeyState, RequestRecord, StoreUnavailableError
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
@@ -63,7 +63,7 @@ async def test_results_jobs_and_idempotency_keys_survive_a_crash(machine: Machin
         await store.update_jobs("orders", "shop", {"cancelled": Cancel(cancelled_by="caller")})
 
     async with machine.run() as (_, store):
-        assert (await store.claim_key(key, "b", HOUR)).response == b"\x00response"
+        assert (await store.acquire_key(key, "b", HOUR)).response == b"\x00response"
         assert await store.get_request("shop", "pending") == RequestRecord(None, "orders")
         assert await store.get_request("shop", "completed") == RequestRecord(b"result", "orders")
         (job,) = (await store.list_jobs(JobQuery(), now_ms=0)).jobs
@@ -94,13 +94,13 @@ async def test_instances_leases_and_current_versions_end_with_the_process(machin
         await registry.register(make_instance())
         await registry.put_current_version("orders", CurrentVersionRecord(revision=5, major=2))
         await store.acquire_lease("copy", "a", HOUR)
-        await store.claim_key(key, "a", HOUR)
+        await store.acquire_key(key, "a", HOUR)
 
     async with machine.run() as (registry, store):
         orders = (await registry.snapshot()).services["orders"]
         assert (orders.instances, orders.current) == ((), None)
         assert await store.acquire_lease("copy", "b", HOUR)
-        assert (await store.claim_key(key, "b", HOUR)).state is ClaimState.NEW
+        assert (await store.acquire_key(key, "b", HOUR)).state is KeyState.NEW
 
 
 async def test_expired_keys_leave_the_file_without_being_read(machine: Machine) -> None:

@@ -79,7 +79,7 @@ async def test_history_has_labels_path_and_times_after_both_services_have_stoppe
     ((_, service, caller, record),) = (await list_jobs(harness)).jobs
     times = [time_ms - created_ms for time_ms in (record.created_ms, record.started_ms, record.finished_ms)]
     assert (service, caller, times) == ("ocr", "front", pytest.approx([0, 0, 5000], abs=100))
-    assert replace(record, created_ms=0, started_ms=0, finished_ms=0, claimed_ms=0) == JobRecord(
+    assert replace(record, created_ms=0, started_ms=0, finished_ms=0, acquired_ms=0) == JobRecord(
         major=1, is_unversioned=True,
         state=JobState.FAILED, instance="ocr-1", attempt=1, labels=",order=7,tenant=acme corp,k=a=b,", path="/read", version="1.0.0",
         status=422, reason="rejected",

@@ -212,7 +212,7 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
     assert [publication.kind for publication in orders.broker.published] == ["result"]
 
 
-async def test_late_report_of_an_unclaimed_copy_does_not_reopen_a_failed_job(harness: Harness) -> None:
+async def test_late_report_of_a_copy_without_a_lease_does_not_reopen_a_failed_job(harness: Harness) -> None:
     first, shop = await harness.start("orders"), await harness.start_client("shop")
     first.app.respond_with(400)
     job_id = await shop.send("orders")

@@ -835,7 +835,7 @@ async def test_deferrals_count_toward_neither_the_retry_limit_nor_the_circuit_br
     assert [item["attempts"] for item in await harness.dead_letters("orders.v1")] == [14]
 
 
-async def test_attempt_lost_in_a_crash_still_counts_after_an_interrupted_claim(harness: Harness) -> None:
+async def test_attempt_lost_in_a_crash_still_counts_after_an_interrupted_lease_request(harness: Harness) -> None:
     crashed = await harness.start("orders")
     checkout = await harness.start_client("checkout")
     await checkout.send("orders")
@@ -856,7 +856,7 @@ async def test_attempt_lost_in_a_crash_still_counts_after_an_interrupted_claim(h
     assert (await orders.app.next_request()).attempt == 2
 
 
-async def test_job_does_not_start_if_its_deadline_passes_while_it_is_being_claimed(harness: Harness) -> None:
+async def test_job_does_not_start_if_its_deadline_passes_while_its_lease_is_being_acquired(harness: Harness) -> None:
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
 

@@ -239,12 +239,12 @@ async def test_response_is_stored_before_the_message_is_acknowledged(harness: Ha
     assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 0), 201)
 
 
-@pytest.mark.parametrize("seconds", [0.25, 1], ids=["while claiming", "at concurrency limit"])
+@pytest.mark.parametrize("seconds", [0.25, 1], ids=["while acquiring", "at concurrency limit"])
 async def test_requeued_call_releases_its_idempotency_key(harness: Harness, seconds: float) -> None:
     orders, checkout = await start(harness)
     with harness.faults.latency("store", 1, orders):
         call_id = await pay_durably(checkout)
-        await asyncio.sleep(0.5)  # the claim is under way
+        await asyncio.sleep(0.5)  # the key is being acquired
     for _ in range(3):
         await checkout.send("orders")
     await asyncio.sleep(seconds)
@@ -274,12 +274,12 @@ async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
     assert [request.id for request in orders.app.in_flight] == [duplicate] * processed
 
 
-# --- the lease of a claim ---------------------------------------------------------------------------------------------
+# --- the lease on a key -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("app_timeout", [5, 100])
-async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_three_minutes(
+async def test_unrenewed_idempotency_lease_expires_after_the_app_timeout_plus_three_minutes(
     harness: Harness, app_timeout: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT=f"{app_timeout}s", MESHQ_RETRY="1")
@@ -288,7 +288,7 @@ async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_th
     harness.faults.outage("store", orders)
     await switch_instance(harness, orders)
 
-    # A request with another body does not take over a claim, so it shows whether the claim exists.
+    # A request with another body does not take over a lease, so it shows whether the lease exists.
     await asyncio.sleep(request.received_at + app_timeout + 179.5 - harness.now)
     assert (await pay(checkout, body=b"6 EUR")).error == "key-reused"
     await asyncio.sleep(1)
@@ -296,7 +296,7 @@ async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_th
 
 
 @pytest.mark.slow
-async def test_long_request_keeps_its_idempotency_claim_through_a_store_outage(harness: Harness) -> None:
+async def test_long_request_keeps_its_idempotency_lease_through_a_store_outage(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5m")
     await pay_durably(checkout)
     request = await orders.app.next_request()
@@ -313,7 +313,7 @@ async def test_long_request_keeps_its_idempotency_claim_through_a_store_outage(h
     assert (other.app.requests, (await checkout.result(duplicate)).status) == ([], 201)
 
 
-async def test_all_idempotency_claims_are_renewed_even_after_an_idle_period(harness: Harness) -> None:
+async def test_all_idempotency_leases_are_renewed_even_after_an_idle_period(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout, "POST /earlier")
     (await orders.app.next_request()).respond()
@@ -326,7 +326,7 @@ async def test_all_idempotency_claims_are_renewed_even_after_an_idle_period(harn
     assert [request.target for request in orders.app.in_flight] == ["/a", "/b"]
 
 
-async def test_idempotency_claim_is_no_longer_renewed_once_another_instance_takes_it_over(harness: Harness) -> None:
+async def test_idempotency_lease_is_no_longer_renewed_once_another_instance_takes_it_over(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout)
     await orders.app.next_request()
@@ -407,7 +407,7 @@ async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted
     with harness.faults.latency("store", 1, orders):
         call = pay(checkout)
         await asyncio.sleep(0.5)
-    with harness.faults.outage("store", orders, method="claim_key"):
+    with harness.faults.outage("store", orders, method="acquire_key"):
         await asyncio.sleep(4)
     started_at = harness.now
 
@@ -419,10 +419,10 @@ async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted
 async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_count_and_age(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCONFIRMED_CLAIMS", 3)
+    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCONFIRMED_LEASES", 3)
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
     with (
-        harness.faults.outage("store", orders, method="claim_key"),
+        harness.faults.outage("store", orders, method="acquire_key"),
         harness.faults.outage("store", orders, method="release_key"),
     ):
         calls = [pay(checkout) for _ in range(5)]
@@ -497,7 +497,7 @@ async def test_durable_call_is_delayed_after_unexpected_store_error_without_coun
 ) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="1")
     error, started_at = RuntimeError("a bug in the store"), harness.now
-    with harness.faults.raise_error("store", "claim_key", error):
+    with harness.faults.raise_error("store", "acquire_key", error):
         await pay_durably(checkout)
         assert await harness.depth(WORK) == (0, 0)
 
@@ -506,7 +506,7 @@ async def test_durable_call_is_delayed_after_unexpected_store_error_without_coun
     harness.exceptions.remove(error)
 
 
-@pytest.mark.parametrize(("method", "status"), [("claim_key", 503), ("complete_key", 200)])
+@pytest.mark.parametrize(("method", "status"), [("acquire_key", 503), ("complete_key", 200)])
 async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str, status: int
 ) -> None:

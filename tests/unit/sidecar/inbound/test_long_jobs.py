@@ -118,7 +118,7 @@ async def test_duplicate_of_a_running_long_job_neither_starts_nor_blocks_an_idle
     await asyncio.sleep(10)
     assert list_running(idle) == [next_id]
     idle.app.in_flight[0].respond()
-    await asyncio.sleep(200)  # longer than the lease of the claim
+    await asyncio.sleep(200)  # longer than the lease on the key
     original.respond(201)
     await asyncio.sleep(10)
 

@@ -34,18 +34,18 @@ async def redis_outage(harness: Harness, pod: Pod | None = None) -> AsyncIterato
         yield
 
 
-@pytest.mark.parametrize("is_claimed", [True, False])
+@pytest.mark.parametrize("has_lease", [True, False])
 @pytest.mark.parametrize("is_rival_new", [True, False])
 async def test_running_job_is_not_taken_over_before_its_holder_has_reconnected(
-    harness: Harness, is_claimed: bool, is_rival_new: bool
+    harness: Harness, has_lease: bool, is_rival_new: bool
 ) -> None:
     holder, shop = await start(harness)
-    if is_claimed:
+    if has_lease:
         job_id = await shop.send("ocr")
         await asyncio.sleep(1)
     with harness.faults.outage("store", holder):
         async with redis_outage(harness):
-            if not is_claimed:
+            if not has_lease:
                 job_id = await shop.send("ocr")
                 await asyncio.sleep(1)
             (request,) = holder.app.in_flight

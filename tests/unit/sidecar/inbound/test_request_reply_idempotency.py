@@ -174,5 +174,5 @@ async def test_call_that_is_redelivered_during_its_key_lookup_is_processed_once(
     harness.faults.outage("broker", orders).end()
 
     assert (await call).status == 201
-    assert harness.now - started_at < 3, "the lost delivery releases its claim"
+    assert harness.now - started_at < 3, "the lost delivery releases its lease"
     assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 1)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.broker.embedded.broker import EmbeddedBroker
-from meshq.core.job_updates import Claim
+from meshq.core.job_updates import Acquire
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
@@ -92,8 +92,8 @@ async def test_forged_lease_does_not_occupy_the_results_queue(harness: Harness) 
     ocr, front = await start(harness)
     await ocr.terminate()
     job_id = await front.send("ocr")
-    claim = Claim(instance="forged", holder="forged", attempt=1, claimed_ms=1, lease_until_ms=2**45)
-    await harness.store.update_jobs("ocr", "front", {job_id: claim})
+    command = Acquire(instance="forged", holder="forged", attempt=1, acquired_ms=1, lease_until_ms=2**45)
+    await harness.store.update_jobs("ocr", "front", {job_id: command})
     await exceed_delivery_limit(harness)
     await start_healthy_instance(harness)
     assert await harness.depth("meshq.ocr.results") == (0, 0)

@@ -104,7 +104,7 @@ local function get_memory()
   return memory
 end
 
-local function parse_claim(value)
+local function parse_entry(value)
   local digest, owner, expires_ms = value:match('^(%w+) (%S+) (%d+)$')
   if digest then
     return {digest = digest, owner = owner, expires_ms = tonumber(expires_ms)}
@@ -116,26 +116,26 @@ local function parse_claim(value)
 end
 
 -- Looks up an idempotency key.
--- The stored value is "<digest> <owner> <claim expiry>" while the request is in flight, and
+-- The stored value is "<digest> <owner> <lease expiry>" while the request is in flight, and
 -- "<digest>=<status>:<response ID>" afterwards. The ID is omitted if the response was not stored (put_response.lua).
 -- KEYS: the Redis key for the whole scope, and the one for this digest only. A per-digest idempotency key is stored
 --   under the second. The same key can be used in both modes, so both are checked.
 -- ARGS: digest, whether the key is per-digest, owner.
 -- Returns: the Redis key that holds or would hold the value, and the value if there is one: {digest, owner, expires_ms}
 --   while the request is in flight, and {digest, status, response_id} afterwards.
-local function find_claim(key_offset, arg_offset)
+local function find_entry(key_offset, arg_offset)
   local scope_key, digest_key = unpack(KEYS, key_offset + 1, key_offset + 2)
   local digest, is_per_digest = unpack(ARGS, arg_offset + 1, arg_offset + 2)
   local value = redis.call('GET', digest_key)
   if value then
-    return digest_key, parse_claim(value)
+    return digest_key, parse_entry(value)
   end
   value = redis.call('GET', scope_key)
-  local claim = value and parse_claim(value)
-  if is_per_digest and not (claim and claim.digest == digest) then
+  local entry = value and parse_entry(value)
+  if is_per_digest and not (entry and entry.digest == digest) then
     return digest_key
   end
-  return scope_key, claim
+  return scope_key, entry
 end
 
 -- Deletes a call's record if its result has expired, because a new submission of the job gets a new result.

@@ -31,7 +31,7 @@ local function decode_record(value)
 end
 
 -- The rules. core/job_updates.py defines the commands and the terms. The functions change `stored` in place.
--- A claim asks to start an attempt. If it is granted, its writer is the job's holder until its lease ends.
+-- `acquire` asks to start an attempt. If it is granted, its writer is the job's holder until its lease ends.
 
 local function is_new_submission(stored, update)
   if update.submission == '' then
@@ -53,9 +53,9 @@ local function is_restart(stored, update)
   end
   local elapsed_ms = update.created_ms - stored[FINISHED_MS]
   if stored[STATE] == 'failed' then
-    local tolerance_ms = update.type == 'claim' and CLOCK_TOLERANCE_MS or 0
+    local tolerance_ms = update.type == 'acquire' and CLOCK_TOLERANCE_MS or 0
     return update.replays > 0 or elapsed_ms >= -tolerance_ms
-  elseif stored[STATE] == 'succeeded' and update.type == 'claim' then
+  elseif stored[STATE] == 'succeeded' and update.type == 'acquire' then
     return elapsed_ms >= 0
   end
   return elapsed_ms >= KEY_TTL_MS
@@ -66,10 +66,10 @@ local function awaits_retry(stored, attempt)
 end
 
 -- Whether `decide_start` returns START for a job that is not being restarted.
-local function may_start(stored, claim)
+local function may_start(stored, command)
   local is_over = IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
-  local is_running = stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= claim.holder
-  return not (is_over or is_running or awaits_retry(stored, claim.attempt))
+  local is_running = stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= command.holder
+  return not (is_over or is_running or awaits_retry(stored, command.attempt))
 end
 
 -- Whether a report must be ignored, because the record has a final outcome or another holder.
@@ -79,16 +79,16 @@ local function is_superseded(stored, report)
   if stored[STATE] == 'succeeded' then
     return true -- the report is about a duplicate delivery
   elseif stored[STATE] == 'cancelled' then
-    -- An attempt that has started without a claim, during an outage, can have failed before the cancellation.
-    local has_failed_unclaimed = report.state == 'failed' and report.attempt and stored[CLAIMED_MS] == 0
-    return not (is_final or has_failed_unclaimed)
+    -- An attempt that has started without a lease, during an outage, can have failed before the cancellation.
+    local has_failed_without_lease = report.state == 'failed' and report.attempt and stored[ACQUIRED_MS] == 0
+    return not (is_final or has_failed_without_lease)
   end
   if report.state == 'cancelled' and stored[LEASE_UNTIL_MS] > 0 and report.submission ~= stored[SUBMISSION] then
     return true -- a purge has removed the message of a duplicate submission, and the running one remains
   end
   if not report.overrides_lease then
     if stored[STATE] == 'failed' and not is_restart(stored, report) then
-      return true -- a copy has started without a claim, and its retry may have been dropped already
+      return true -- a copy has started without a lease, and its retry may have been dropped already
     end
     local is_holder = stored[LEASE_UNTIL_MS] > 0 and stored[HOLDER] == report.holder
     if not is_holder and (is_leased or report.state == 'queued') then
@@ -99,8 +99,8 @@ local function is_superseded(stored, report)
     return false
   end
   -- The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
-  local is_earlier = report.claimed_ms < stored[CLAIMED_MS]
-  if report.claimed_ms == stored[CLAIMED_MS] then
+  local is_earlier = report.acquired_ms < stored[ACQUIRED_MS]
+  if report.acquired_ms == stored[ACQUIRED_MS] then
     is_earlier = report.lease_until_ms == 0 -- in a tie, the instance that has given up the lease counts as previous
   end
   return is_earlier and (is_leased or stored[STATE] == 'failed')
@@ -130,7 +130,7 @@ local function set_holder(record, update)
   record[INSTANCE] = update.instance
   record[VERSION] = update.version ~= '' and update.version or record[VERSION]
   record[HOLDER] = update.holder
-  record[CLAIMED_MS] = update.claimed_ms
+  record[ACQUIRED_MS] = update.acquired_ms
   record[LEASE_UNTIL_MS] = update.lease_until_ms
   record[IS_ALONE] = update.is_alone
 end
@@ -165,26 +165,26 @@ function apply.accept(stored, accept)
   return record
 end
 
-function apply.claim(stored, claim)
-  local record = stored or create_record(claim.created_ms)
-  if stored and is_restart(stored, claim) then
+function apply.acquire(stored, command)
+  local record = stored or create_record(command.created_ms)
+  if stored and is_restart(stored, command) then
     record = reopen(stored)
-  elseif not may_start(record, claim) then
+  elseif not may_start(record, command) then
     return nil
   end
-  local attempt = math.max(claim.attempt, record[NEXT_ATTEMPT])
+  local attempt = math.max(command.attempt, record[NEXT_ATTEMPT])
   if record[CRASHES] > 0 then -- a requeued message does not know of the attempts that they have cost
     attempt = math.max(attempt, record[ATTEMPT])
   end
-  if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= claim.holder then -- the holder has died
+  if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= command.holder then -- the holder has died
     record[CRASHES] = record[CRASHES] + 1
     -- The crash costs an attempt only if no other message can have caused it.
     attempt = math.max(attempt, record[IS_ALONE] and record[ATTEMPT] + 1 or record[ATTEMPT])
   end
-  set_holder(record, claim)
+  set_holder(record, command)
   record[STATE] = 'running'
   record[ATTEMPT] = attempt
-  record[STARTED_MS] = claim.claimed_ms
+  record[STARTED_MS] = command.acquired_ms
   record[PROGRESS_PERCENT] = NO_PERCENT
   record[PROGRESS_MESSAGE] = ''
   record[DUE_MS] = 0
@@ -210,12 +210,12 @@ function apply.report(stored, report)
   record[DEFERRALS] = report.deferrals or record[DEFERRALS]
   if report.attempt then
     record[ATTEMPT] = report.attempt
-    record[STARTED_MS] = report.claimed_ms
+    record[STARTED_MS] = report.acquired_ms
     record[PROGRESS_PERCENT] = report.progress_percent
     record[PROGRESS_MESSAGE] = report.progress_message
   end
   -- A caller can see the failure, and submit the job again, before this report is written.
-  -- A cancellation must also cover a slightly earlier submission, whose claim would restart the job.
+  -- A cancellation must also cover a slightly earlier submission, whose `acquire` would restart the job.
   local tolerance_ms = record[CANCELLED_BY] ~= '' and record[RESUBMITTED_MS] > 0 and CLOCK_TOLERANCE_MS or 0
   local is_resubmitted_since_end = 0 < record[FINISHED_MS]
     and record[FINISHED_MS] <= record[RESUBMITTED_MS] + tolerance_ms
@@ -267,7 +267,7 @@ function apply.defer(stored, defer)
   if IS_FINISHED[record[STATE]] or is_copy or is_unchanged then
     return nil
   end
-  if record[LEASE_UNTIL_MS] == 0 then -- otherwise the next claim counts the crash
+  if record[LEASE_UNTIL_MS] == 0 then -- otherwise the next `acquire` counts the crash
     record[STATE] = 'queued'
   end
   record[LIMIT] = defer.limit
@@ -310,11 +310,11 @@ local function apply_update(stored, update)
   return record
 end
 
--- Whether the writer needs the record back: the job is cancelled, or a claim has not had the expected result.
+-- Whether the writer needs the record back: the job is cancelled, or an `acquire` has not had the expected result.
 local function is_noteworthy(record, update)
   if record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or update.type == 'cancel' then
     return true
-  elseif update.type ~= 'claim' then
+  elseif update.type ~= 'acquire' then
     return false
   end
   local is_granted = record[HOLDER] == update.holder and record[LEASE_UNTIL_MS] == update.lease_until_ms
@@ -435,7 +435,7 @@ return for_each_item(6, 7, function(key_offset, arg_offset)
   local ended_waits = {}
   local new_waits = {}
   local written_indexes = {}
-  local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
+  local room -- read on demand: a job waits for its `acquire`, which does not need it, and INFO is slow
   local function has_room()
     room = room or scale_limit(limit) - call_shared('ZCARD', unfinished_index)
     return #added < room

@@ -1,7 +1,6 @@
 """Moves the bodies of large durable messages to and from the object store (docs/internals/claim-check.md).
 
-This is the claim check pattern: the message carries only a `BlobRef`. An object that is not deleted here is left to the
-hourly sweep (blob_sweeper.py).
+The message carries only a `BlobRef`. An object that is not deleted here is left to the hourly sweep (blob_sweeper.py).
 """
 
 import asyncio
@@ -12,7 +11,7 @@ from contextlib import aclosing
 from typing import Any
 
 from meshq.core.blobs import BlobRef
-from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.delivery.blob_keys import BlobKey, BlobKind
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
@@ -41,7 +40,7 @@ class BlobDeniedError(BlobError):
         )
 
 
-class ClaimCheck:
+class BodyStore:
     """Stores, opens and deletes bodies on behalf of one service.
 
     Args:

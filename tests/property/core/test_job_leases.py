@@ -1,4 +1,4 @@
-"""The claim's state table, with copies of a job, instances that die, and late reports."""
+"""The state table of a job's lease, with copies of a job, instances that die, and late reports."""
 
 import asyncio
 from itertools import product
@@ -12,8 +12,8 @@ from meshq.core.job_updates import (
     CLOCK_TOLERANCE_MS,
     KEY_TTL_MS,
     Accept,
+    Acquire,
     Cancel,
-    Claim,
     JobUpdate,
     Report,
     StartDecision,
@@ -26,7 +26,7 @@ from tests.support.registries import create_store
 LEASE_MS = 10_000
 
 
-class JobClaims(RuleBasedStateMachine):
+class JobLeases(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.record: JobRecord | None = None
@@ -50,12 +50,12 @@ class JobClaims(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.runner.close()
 
-    def build_claim(self, attempt: int, is_alone: bool = False) -> Claim:
+    def build_acquire(self, attempt: int, is_alone: bool = False) -> Acquire:
         self.process_count += 1
-        return Claim(
+        return Acquire(
             instance="pod",
             holder=str(self.process_count),
-            claimed_ms=self.now_ms,
+            acquired_ms=self.now_ms,
             lease_until_ms=self.now_ms + LEASE_MS,
             attempt=attempt,
             created_ms=1,
@@ -63,18 +63,18 @@ class JobClaims(RuleBasedStateMachine):
         )
 
     @rule(is_outdated=st.booleans(), is_alone=st.booleans())
-    def claim(self, is_outdated: bool, is_alone: bool) -> None:
-        claim = self.build_claim(1 if is_outdated else self.next_attempt, is_alone)
-        decision = decide_start(self.record, claim, claim.attempt, self.now_ms)
-        self.apply(claim)
+    def acquire(self, is_outdated: bool, is_alone: bool) -> None:
+        command = self.build_acquire(1 if is_outdated else self.next_attempt, is_alone)
+        decision = decide_start(self.record, command, command.attempt, self.now_ms)
+        self.apply(command)
         assert self.record is not None
-        assert (self.record.holder == claim.holder) == (decision is StartDecision.START)
+        assert (self.record.holder == command.holder) == (decision is StartDecision.START)
         if decision is StartDecision.START:
             assert (self.running, self.is_over) == ([], False)
             assert self.record.attempt == self.next_attempt
-            self.running.append(replace(claim.to_report(), state=JobState.RUNNING, attempt=self.record.attempt))
-        else:  # the claimant was paused before it saw the decision
-            self.late_updates.append(replace(claim.to_report(), state=JobState.QUEUED, lease_until_ms=0))
+            self.running.append(replace(command.to_report(), state=JobState.RUNNING, attempt=self.record.attempt))
+        else:  # the instance was paused before it saw the decision
+            self.late_updates.append(replace(command.to_report(), state=JobState.QUEUED, lease_until_ms=0))
 
     @rule(state=st.sampled_from([JobState.RETRYING, JobState.RETRYING, JobState.SUCCEEDED, JobState.FAILED]))
     def finish(self, state: JobState) -> None:
@@ -114,13 +114,13 @@ class JobClaims(RuleBasedStateMachine):
 
     @invariant()
     def any_copy_can_finish_an_abandoned_job(self) -> None:
-        decision = decide_start(self.record, self.build_claim(1), attempt=1, now_ms=self.now_ms + LEASE_MS)
+        decision = decide_start(self.record, self.build_acquire(1), attempt=1, now_ms=self.now_ms + LEASE_MS)
         assert decision in (
             (StartDecision.FINISHED, StartDecision.CANCELLED) if self.is_over else (StartDecision.START,)
         )
 
 
-TestJobClaims = JobClaims.TestCase
+TestJobLeases = JobLeases.TestCase
 
 
 @pytest.mark.parametrize("state", [JobState.RUNNING, JobState.RETRYING, *sorted(FINISHED_STATES)])
@@ -131,15 +131,15 @@ async def test_store_and_sidecar_agree_on_which_replays_and_submissions_start(st
     first = "a" * RUN_DIGITS
     lease_until_ms = now_ms + LEASE_MS if state is JobState.RUNNING else 0
     report = Report(state=state, submission=first, lease_until_ms=lease_until_ms, next_attempt=2, due_ms=now_ms)
-    claim = Claim(instance="pod", holder="new", claimed_ms=now_ms, lease_until_ms=now_ms + LEASE_MS, attempt=1)
+    command = Acquire(instance="pod", holder="new", acquired_ms=now_ms, lease_until_ms=now_ms + LEASE_MS, attempt=1)
     offsets_ms = (-CLOCK_TOLERANCE_MS - 1, -CLOCK_TOLERANCE_MS, -1, 0, KEY_TTL_MS - 1, KEY_TTL_MS)
 
     for submission, replays, offset_ms in product(("", first, first + "b", "b" * RUN_DIGITS), (0, 1), offsets_ms):
         job_id = f"{submission} {replays} {offset_ms}"
-        claim = replace(claim, submission=submission, replays=replays, created_ms=now_ms + offset_ms)
+        command = replace(command, submission=submission, replays=replays, created_ms=now_ms + offset_ms)
         await store.update_jobs("ocr", "front", {job_id: report})
-        decision = decide_start(await store.get_job("ocr", "front", job_id), claim, claim.attempt, now_ms)
-        await store.update_jobs("ocr", "front", {job_id: claim})
+        decision = decide_start(await store.get_job("ocr", "front", job_id), command, command.attempt, now_ms)
+        await store.update_jobs("ocr", "front", {job_id: command})
         record = await store.get_job("ocr", "front", job_id)
 
-        assert (record.holder == "new") == (decision is StartDecision.START), claim
+        assert (record.holder == "new") == (decision is StartDecision.START), command

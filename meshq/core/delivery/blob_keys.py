@@ -1,8 +1,8 @@
 """The keys of stored bodies, and the rule for who may use one (docs/internals/claim-check.md).
 
 A body that is too large for the broker goes to an object store, and its message carries a reference with the object's
-key (the claim check pattern). A sender could name any key, to make the receiver read or delete another service's
-object. So the key states which message it belongs to, and the receiver checks that with `BlobKey.belongs_to`.
+key. A sender could name any key, to make the receiver read or delete another service's object. So the key states which
+message it belongs to, and the receiver checks that with `BlobKey.belongs_to`.
 """
 
 from enum import StrEnum

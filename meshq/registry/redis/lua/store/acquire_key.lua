@@ -1,10 +1,10 @@
--- Claims an idempotency key, or returns its state.
--- KEYS: those of find_claim(), then the key of the retry state.
--- ARGS: those of find_claim(), then the claim's TTL, the expiry time of an abandoned claim that can be taken over, and
+-- Acquires the lease on an idempotency key, or returns its state.
+-- KEYS: those of find_entry(), then the key of the retry state.
+-- ARGS: those of find_entry(), then the lease's TTL, the expiry time of an abandoned lease that can be taken over, and
 --   whether Redis is full (see ALIASES in scripts.py).
 -- Returns one of:
---   {'new', retry state}       the caller now holds the claim
---   {'running', claim expiry}  another owner holds it
+--   {'new', retry state}       the caller now holds the lease
+--   {'running', lease expiry}  another owner holds it
 --   {'done', status, ID}       the request has completed; the ID of its response is '' if that was not stored
 --   {'reused'}                 the key was used for a request with a different digest
 --   {'evicted'}                the key is missing, but Redis may have evicted it
@@ -24,14 +24,14 @@ end
 return for_each_item(3, 6, function(key_offset, arg_offset)
   local retry_state_key = KEYS[key_offset + 3]
   local digest, _, owner, ttl_ms, abandoned_expiry_ms, is_full = unpack(ARGS, arg_offset + 1, arg_offset + 6)
-  local key, claim = find_claim(key_offset, arg_offset)
-  if claim then
-    if claim.digest ~= digest then
+  local key, entry = find_entry(key_offset, arg_offset)
+  if entry then
+    if entry.digest ~= digest then
       return {'reused'}
-    elseif claim.status then
-      return {'done', claim.status, claim.response_id}
-    elseif claim.owner ~= owner and claim.expires_ms ~= abandoned_expiry_ms then
-      return {'running', claim.expires_ms}
+    elseif entry.status then
+      return {'done', entry.status, entry.response_id}
+    elseif entry.owner ~= owner and entry.expires_ms ~= abandoned_expiry_ms then
+      return {'running', entry.expires_ms}
     end
   elseif has_evicted_keys() then
     return {'evicted'}
