@@ -31,7 +31,7 @@ class Reloader:
         self._replicas = replicas
         self._output = output
         self._clock = clock
-        self._suspected_generated_files: set[Path] = set()
+        self._possibly_generated_files: set[Path] = set()
         """The files that changed during a startup, before the user had edited anything."""
         self._has_seen_edit = False
         """Whether a file has changed while no app was starting, which shows that the user is editing."""
@@ -74,7 +74,7 @@ class Reloader:
         """Record a change of `file`, and return whether to ignore it because an app appears to generate the file.
 
         An app that writes a source file at startup would otherwise restart forever. The first change during a startup
-        only makes the file a suspect, because the user may have saved it at that moment. A suspect's further changes
+        is only recorded, because the user may have saved the file at that moment. The file's further changes
         during a startup are ignored.
         """
         try:
@@ -85,14 +85,14 @@ class Reloader:
         if not any(replica.was_starting_at(modified_at) for replica in self._replicas.all):
             self._has_seen_edit = True
             return False
-        if file in self._suspected_generated_files:
+        if file in self._possibly_generated_files:
             message = (
                 f"ignoring {self._format_path(file)}: it changes whenever an app starts, so it appears to be generated"
             )
             self._output.write_mesh_line(RUNNER_LABEL, message)
             return True
         if not self._has_seen_edit:
-            self._suspected_generated_files.add(file)
+            self._possibly_generated_files.add(file)
         return False
 
     def _format_path(self, file: Path) -> str:

@@ -368,7 +368,7 @@ def _is_unfinished(history: History, message: Message, at: float) -> bool:
 def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
     """Return whether a message that may have caused a crash waits for another one, so that they can be told apart."""
 
-    def is_suspect(candidate: Message) -> bool:
+    def is_poison_candidate(candidate: Message) -> bool:
         ends = [each.ended_at for each in candidate.attempts if not each.status and each.ended_at <= at]
         # A killed pod may also have prefetched it.
         kills = [each.gone_at for each in history.list_pods(candidate.service) if each.was_killed]
@@ -379,7 +379,7 @@ def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
         resent = [each.message for each in history.list_open(at) if not each.message.is_durable]
         ends = [each.ended_at for call in resent for each in call.attempts if each.ended_at <= at]
         return any(history.had({"app-crash"}, end, end, pods=history.list_pods(message.service)) for end in ends)
-    return is_suspect(message) and any(is_suspect(each.message) for each in history.list_open(at))
+    return is_poison_candidate(message) and any(is_poison_candidate(each.message) for each in history.list_open(at))
 
 
 def is_isolating_after_two_faults(history: History, at: float) -> bool:

@@ -15,13 +15,15 @@ MIN_BLAME_PER_CRASH = 0.25
 """The minimum that an app crash adds to a request's blame score, however many requests were in flight."""
 INITIAL_BLOCK_SECONDS = 5.0
 MAX_BLOCK_SECONDS = 60.0
-SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
+CANDIDATE_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
 """How long the detector remembers a request after the app last crashed while handling it."""
-MAX_SUSPECT_REQUESTS = 1000
+MAX_CANDIDATES = 1000
 
 
 @dataclass(slots=True)
-class _SuspectRequest:
+class _Candidate:
+    """A *poison candidate*: a request that was in flight during a crash, and has had no response since."""
+
     crash_count: int = 0
     blame_score: float = 0.0
     response_count_at_crash: int | None = None
@@ -43,37 +45,37 @@ class PoisonRequestDetector:
     """
 
     def __init__(self) -> None:
-        self._suspect_requests: OrderedDict[Hashable, _SuspectRequest] = OrderedDict()
+        self._candidates: OrderedDict[Hashable, _Candidate] = OrderedDict()
         self._response_count = 0
         self._response_count_at_last_crash: int | None = None
         """The total number of app responses at the time of the most recent crash; None before the first."""
 
     def has_recent_crash(self, now: float) -> bool:
-        """Drop the suspects whose last crash is older than `SUSPECT_TTL_SECONDS`, and return whether any remain."""
-        while self._suspect_requests:
-            oldest = next(iter(self._suspect_requests.values()))
-            if oldest.last_crash_at >= now - SUSPECT_TTL_SECONDS:
+        """Drop the candidates whose last crash is older than `CANDIDATE_TTL_SECONDS`, and return whether any remain."""
+        while self._candidates:
+            oldest = next(iter(self._candidates.values()))
+            if oldest.last_crash_at >= now - CANDIDATE_TTL_SECONDS:
                 break
-            self._suspect_requests.popitem(last=False)
-        return bool(self._suspect_requests)
+            self._candidates.popitem(last=False)
+        return bool(self._candidates)
 
     def record_response(self, request: Request) -> None:
-        """Record that the app has responded to a request, which is therefore no longer a suspect."""
+        """Record that the app has responded to a request, which is therefore no longer a candidate."""
         self._response_count += 1
-        if self._suspect_requests:
+        if self._candidates:
             for fingerprint in _fingerprints(request):
-                self._suspect_requests.pop(fingerprint, None)
+                self._candidates.pop(fingerprint, None)
 
     def get_crash_count(self, request: Request) -> int:
         """Return how often this request has crashed the app since it last got a response."""
-        return max((suspect.crash_count for suspect in self._find_suspects(request)), default=0)
+        return max((candidate.crash_count for candidate in self._find_candidates(request)), default=0)
 
     def get_blame_score(self, request: Request) -> float:
-        """Return the score that is compared with `BLOCK_SCORE_THRESHOLD`; 0 if the request is not a suspect."""
-        return max((suspect.blame_score for suspect in self._find_suspects(request)), default=0.0)
+        """Return the score that is compared with `BLOCK_SCORE_THRESHOLD`; 0 if the request is not a candidate."""
+        return max((candidate.blame_score for candidate in self._find_candidates(request)), default=0.0)
 
     @property
-    def is_app_suspect(self) -> bool:
+    def is_app_possibly_broken(self) -> bool:
         """Whether the app has sent no response since the last crash, so that the app itself may be broken."""
         return self._response_count == self._response_count_at_last_crash
 
@@ -85,20 +87,22 @@ class PoisonRequestDetector:
         """
         self._response_count_at_last_crash = self._response_count
         for fingerprint in _fingerprints(request):
-            suspect = self._suspect_requests.setdefault(fingerprint, _SuspectRequest())
-            suspect.crash_count += 1
-            suspect.last_crash_at = now
-            self._suspect_requests.move_to_end(fingerprint)
+            candidate = self._candidates.setdefault(fingerprint, _Candidate())
+            candidate.crash_count += 1
+            candidate.last_crash_at = now
+            self._candidates.move_to_end(fingerprint)
             # Another crash adds blame only if the app has responded to some request in between.
-            if suspect.response_count_at_crash != self._response_count:
-                suspect.response_count_at_crash = self._response_count
-                suspect.blame_score += max(1 / max(1, in_flight), MIN_BLAME_PER_CRASH)
-            if suspect.blame_score >= BLOCK_SCORE_THRESHOLD:
-                suspect.blocked_until = now + suspect.next_block_seconds
-                suspect.next_block_seconds = min(2 * suspect.next_block_seconds, MAX_BLOCK_SECONDS)
-        while len(self._suspect_requests) > MAX_SUSPECT_REQUESTS:
-            self._suspect_requests.popitem(last=False)
-        block_ends = [suspect.blocked_until for suspect in self._find_suspects(request) if suspect.blocked_until]
+            if candidate.response_count_at_crash != self._response_count:
+                candidate.response_count_at_crash = self._response_count
+                candidate.blame_score += max(1 / max(1, in_flight), MIN_BLAME_PER_CRASH)
+            if candidate.blame_score >= BLOCK_SCORE_THRESHOLD:
+                candidate.blocked_until = now + candidate.next_block_seconds
+                candidate.next_block_seconds = min(2 * candidate.next_block_seconds, MAX_BLOCK_SECONDS)
+        while len(self._candidates) > MAX_CANDIDATES:
+            self._candidates.popitem(last=False)
+        block_ends = [
+            candidate.blocked_until for candidate in self._find_candidates(request) if candidate.blocked_until
+        ]
         return max(block_ends) - now if block_ends else None
 
     def get_block_reason(self, request: Request, now: float) -> str:
@@ -106,19 +110,19 @@ class PoisonRequestDetector:
 
         After the block expires, a request is admitted only if it has not already crashed another instance.
         """
-        for suspect in self._find_suspects(request):
-            is_poison = suspect.blame_score >= BLOCK_SCORE_THRESHOLD
+        for candidate in self._find_candidates(request):
+            is_poison = candidate.blame_score >= BLOCK_SCORE_THRESHOLD
             has_crashed_elsewhere = request.crash_count > 0
-            if is_poison and (now < suspect.blocked_until or has_crashed_elsewhere):
+            if is_poison and (now < candidate.blocked_until or has_crashed_elsewhere):
                 return (
-                    f"this {request.method} crashed the app all {suspect.crash_count} times that it was delivered, "
+                    f"this {request.method} crashed the app all {candidate.crash_count} times that it was delivered, "
                     "while other requests succeed; "
-                    f"the sidecar blocks it for another {max(1, round(suspect.blocked_until - now))} s"
+                    f"the sidecar blocks it for another {max(1, round(candidate.blocked_until - now))} s"
                 )
         return ""
 
-    def _find_suspects(self, request: Request) -> list[_SuspectRequest]:
-        return [self._suspect_requests[key] for key in _fingerprints(request) if key in self._suspect_requests]
+    def _find_candidates(self, request: Request) -> list[_Candidate]:
+        return [self._candidates[key] for key in _fingerprints(request) if key in self._candidates]
 
 
 def _fingerprints(request: Request) -> tuple[Hashable, ...]:

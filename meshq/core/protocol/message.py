@@ -215,7 +215,7 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
     selector_misses: Count = field(name="o", default=0)
     """How often an instance has passed the request on, because it does not satisfy the selector."""
     crash_count: Count = field(name="t", default=0)
-    """How many crashes or losses of an instance the request is suspected of having caused."""
+    """How many crashes or losses of an instance the request may have caused."""
     retry_state: Annotated[str, VISIBLE_ASCII, Meta(max_length=MAX_RETRY_STATE_LENGTH)] = field(name="y", default="")
     """The app's `Meshq-Retry-State` header from the last attempt. A call gets it from the store, never from the wire."""
 

@@ -89,7 +89,7 @@ class OutcomeWindow:
         return (self._bits.bit_count() + 1) / (min(self.call_count, WINDOW_CALLS) + 1)
 
     @property
-    def is_suspicious(self) -> bool:
+    def may_be_outlier(self) -> bool:
         """Whether there are enough bad outcomes for an ejection, depending on the peers."""
         return self._streak_length >= MIN_CONSECUTIVE_FAILURES or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
 
@@ -100,7 +100,7 @@ class OutcomeWindow:
             peers_and_ejections: Each peer's window, and when its latest ejection ends.
             now: The monotonic time, in seconds.
         """
-        if not self.is_suspicious:
+        if not self.may_be_outlier:
             return False
         # Without a streak, this window's own failures may be as old as those of the peers.
         has_streak = self._streak_length >= MIN_CONSECUTIVE_FAILURES

@@ -320,7 +320,7 @@ class RequestReplyClient:
             now = self._clock.monotonic()
             match event:
                 case Problem():
-                    may_be_lost = event is DEADLINE_PASSED and watch.is_suspect(now)
+                    may_be_lost = event is DEADLINE_PASSED and watch.may_have_failed(now)
                     if may_be_lost and not call.is_idempotent:
                         raise ProblemError(problems.explain_unknown_outcome(call))
                     raise ProblemError(event)
@@ -368,7 +368,7 @@ class RequestReplyClient:
                 # A quick reconnection must not cancel the call: its holder may be the Service's last, draining pod.
                 if (
                     may_run_twice
-                    and watch.is_suspect(now)
+                    and watch.may_have_failed(now)
                     and not (self._sender.has_broker or self._has_begun_upload(call))
                 ):
                     _withdraw_if_asked(call)

@@ -77,7 +77,7 @@ class HolderWatch(Struct):
         self.heard_at = now
         self.unreachable_since = math.inf
 
-    def is_suspect(self, now: float) -> bool:
+    def may_have_failed(self, now: float) -> bool:
         """Return whether there are signs that the holder has failed, even if it does not count as lost yet."""
         return self.unreachable_since < now or now - self.heard_at >= RETRY_TIMEOUTS.silent
 

@@ -154,12 +154,12 @@ class Admission:
         self.call_line = CallLine(self.slots, clock)
         self.prefetch = PrefetchPlan(self, clock, self._service_time, concurrency)
         self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
-        self._suspect_line: OrderedDict[Slot, None] = OrderedDict()
-        """A *suspect* is a message that was in flight during a crash. Suspects run one at a time, to isolate the cause."""
+        self._poison_line: OrderedDict[Slot, None] = OrderedDict()
+        """A *poison candidate* was in flight during a crash. Such messages run one at a time, to isolate the cause."""
         self._running: dict[Slot, None] = {}
         self._overdue: set[Slot] = set()
         self._has_had_overdue_job = False
-        self._running_suspect: Slot | None = None
+        self._running_candidate: Slot | None = None
         self.trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
         self.parked: dict[Slot, float] = {}
@@ -170,7 +170,7 @@ class Admission:
         self._listeners: list[Callable[[], None]] = []
         self._can_consume = False
         broker.on_state_change(self._on_broker_state)
-        self.slots.add_source(self._grant_next, self._resuming_line, self._waiting_line, self._suspect_line)
+        self.slots.add_source(self._grant_next, self._resuming_line, self._waiting_line, self._poison_line)
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -317,8 +317,8 @@ class Admission:
         return not (self.slots.has_capacity and self._may_grant())
 
     @property
-    def is_suspect_running(self) -> bool:
-        return self._running_suspect is not None
+    def is_poison_candidate_running(self) -> bool:
+        return self._running_candidate is not None
 
     def has_slow_message(self, queue: str) -> bool:
         """Return whether one of the queue's running messages is too slow for its other messages to wait for it.
@@ -336,9 +336,9 @@ class Admission:
         slot = Slot(self, message, self.timeouts.find_configured(message) or LONG_JOB_SECONDS)
         if not self.is_taking_messages:
             return slot
-        is_suspect = message.request.crash_count > 0
-        line = self._suspect_line if is_suspect else self._waiting_line
-        is_behind_others = line or (is_suspect and self._running_suspect is not None)
+        is_candidate = message.request.crash_count > 0
+        line = self._poison_line if is_candidate else self._waiting_line
+        is_behind_others = line or (is_candidate and self._running_candidate is not None)
         if not is_behind_others and self.slots.has_capacity and self._may_grant():
             self._grant(slot)
         else:
@@ -371,7 +371,7 @@ class Admission:
         """Grant a slot to the next waiting message, or skip a cancelled one. Return False if none may start."""
         if self._resuming_line:
             return self._resume_next()
-        line = self._suspect_line if self._suspect_line and self._running_suspect is None else self._waiting_line
+        line = self._poison_line if self._poison_line and self._running_candidate is None else self._waiting_line
         if not (line and self._may_grant()):
             return False
         slot, _ = line.popitem(last=False)
@@ -387,7 +387,7 @@ class Admission:
         slot.measurement = self.adaptive_limit.start(slot.started_at, is_call=False)
         self._running[slot] = None
         if slot.message.request.crash_count:
-            self._running_suspect = slot
+            self._running_candidate = slot
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             self.trial = slot
 
@@ -459,7 +459,7 @@ class Admission:
     def release(self, slot: Slot) -> None:
         """Free a slot or a place in the waiting line, and adjust the limits to the attempt's outcome."""
         if not slot.is_granted:
-            line = self._suspect_line if slot.message.request.crash_count else self._waiting_line
+            line = self._poison_line if slot.message.request.crash_count else self._waiting_line
             line.pop(slot, None)
             return
         del self._running[slot]
@@ -507,9 +507,9 @@ class Admission:
             self._apply_concurrency_limit()
 
     def _end_isolation(self, slot: Slot) -> None:
-        """If the message was the running suspect or the trial, let the next one start."""
-        if self._running_suspect is slot:
-            self._running_suspect = None
+        """If the message was the running poison candidate or the trial, let the next one start."""
+        if self._running_candidate is slot:
+            self._running_candidate = None
         if self.trial is slot:
             self.trial = None
 
@@ -528,7 +528,7 @@ class Admission:
             listener()
 
     def _refuse_waiting_slots(self) -> None:
-        for line in (self._waiting_line, self._suspect_line):
+        for line in (self._waiting_line, self._poison_line):
             while line:
                 slot, _ = line.popitem(last=False)
                 if slot.waiter is not None:

@@ -44,9 +44,9 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 logger = logging.getLogger(__name__)
 
-SUSPECT_DELAY_SECONDS = 0.25
-"""How long a suspected poison request waits for the app to be idle, and then at most delays the next one."""
-SUSPECT_POLL_SECONDS = 0.05
+CANDIDATE_DELAY_SECONDS = 0.25
+"""How long a poison candidate waits for the app to be idle, and then at most delays the next one."""
+CANDIDATE_POLL_SECONDS = 0.05
 
 
 async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -157,7 +157,7 @@ def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream)
 
 
 @dataclass(slots=True, eq=False)
-class _Suspect:
+class _Candidate:
     request: Request
     call: InboundCall
     arrived_at: float
@@ -168,8 +168,9 @@ class _Suspect:
 class IsolatePoisonRequests:
     """A layer that separates the requests that have crashed the app from all others, and finally blocks them.
 
-    A *suspect* is a call with the same method and path as a request that was running during a recent crash of the app.
-    A normal response clears the suspicion. `PoisonRequestDetector` keeps that history, and decides when to block.
+    A *poison candidate* is a call with the same method and path as a request that was running during a recent crash of
+    the app. A normal response clears the candidate. `PoisonRequestDetector` keeps that history, and decides when to
+    block.
 
     Args:
         context: The dependencies of inbound delivery.
@@ -181,10 +182,10 @@ class IsolatePoisonRequests:
         self._clock = context.clock
         self._list_running = list_running
         self._detector = PoisonRequestDetector()
-        self._waiting_suspects: dict[_Suspect, None] = {}
+        self._waiting_candidates: dict[_Candidate, None] = {}
         """Oldest first."""
-        self._current_turn: set[_Suspect] = set()
-        """The suspects that started most recently, and have had no response yet."""
+        self._current_turn: set[_Candidate] = set()
+        """The candidates that started most recently, and have had no response yet."""
         self._turn_started_at = 0.0
         self._turn_ended = asyncio.Event()
         self._is_scheduling = False
@@ -192,7 +193,7 @@ class IsolatePoisonRequests:
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         has_recent_crash = self._detector.has_recent_crash(self._clock.monotonic())
         if has_recent_crash and self._detector.get_crash_count(message.request) > 0:
-            return self._run_suspect(inner, message)
+            return self._run_candidate(inner, message)
         return self._run(inner, message)
 
     async def _run(self, inner: Serve, message: Message) -> Attempt:
@@ -219,94 +220,94 @@ class IsolatePoisonRequests:
                 seconds,
             )
 
-    async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
+    async def _run_candidate(self, inner: Serve, message: Message) -> Attempt:
         request = message.request
         assert message.call is not None
-        suspect = _Suspect(request, message.call, arrived_at=self._clock.monotonic())
+        candidate = _Candidate(request, message.call, arrived_at=self._clock.monotonic())
         # Free the place, so that other calls can use it during the wait. `admit` rejoins the line.
         message.call.place.leave()
-        if block_reason := await self._wait_for_turn(suspect):
+        if block_reason := await self._wait_for_turn(candidate):
             problem = Problem(Code.BAD_GATEWAY, block_reason, retryable=False)
             return Attempt(request, problem, started_at=self._clock.monotonic())
         attempt = await self._run(inner, message)
         if isinstance(attempt.outcome, HttpResponse):
-            # A crash can leave hundreds of suspects, so they follow each other at the app's own speed.
-            self._current_turn.discard(suspect)
+            # A crash can leave hundreds of candidates, so they follow each other at the app's own speed.
+            self._current_turn.discard(candidate)
             if not self._current_turn:
                 self._turn_ended.set()
         return attempt
 
-    async def _wait_for_turn(self, suspect: _Suspect) -> str:
-        """Return "" once the suspect may start, or the reason why it is blocked."""
-        self._waiting_suspects[suspect] = None
+    async def _wait_for_turn(self, candidate: _Candidate) -> str:
+        """Return "" once the candidate may start, or the reason why it is blocked."""
+        self._waiting_candidates[candidate] = None
         if not self._is_scheduling:
             self._is_scheduling = True
-            self._context.tasks.start(self._schedule_suspects(), "schedule suspected poison requests")
+            self._context.tasks.start(self._schedule_candidates(), "schedule poison candidates")
         try:
-            return await suspect.block_reason
+            return await candidate.block_reason
         finally:
-            del self._waiting_suspects[suspect]
+            del self._waiting_candidates[candidate]
 
-    async def _schedule_suspects(self) -> None:
-        while self._waiting_suspects:
+    async def _schedule_candidates(self) -> None:
+        while self._waiting_candidates:
             now = self._clock.monotonic()
-            for suspect in self._waiting_suspects:
-                if block_reason := self._detector.get_block_reason(suspect.request, now):
-                    resolve_future(suspect.block_reason, result=block_reason)
+            for candidate in self._waiting_candidates:
+                if block_reason := self._detector.get_block_reason(candidate.request, now):
+                    resolve_future(candidate.block_reason, result=block_reason)
             if turn := self._choose_next_turn():
                 self._current_turn = set(turn)
                 self._turn_started_at = now
-                for suspect in turn:
-                    resolve_future(suspect.block_reason, result="")
+                for candidate in turn:
+                    resolve_future(candidate.block_reason, result="")
             if not self._context.admission.call_line.room:
-                self._release_waiting_suspects(now)
+                self._release_waiting_candidates(now)
             self._turn_ended.clear()
-            await wait_for_event(self._turn_ended, SUSPECT_POLL_SECONDS)
+            await wait_for_event(self._turn_ended, CANDIDATE_POLL_SECONDS)
         self._is_scheduling = False
 
-    def _release_waiting_suspects(self, now: float) -> None:
-        """Return suspects to their callers like other calls that find no slot, so that they do not expire here."""
-        for suspect in self._waiting_suspects:
-            if now - suspect.arrived_at >= MAX_WAIT_SECONDS and not suspect.block_reason.done():
-                suspect.call.interrupt(NOT_READY)
+    def _release_waiting_candidates(self, now: float) -> None:
+        """Return candidates to their callers like other calls that find no slot, so that they do not expire here."""
+        for candidate in self._waiting_candidates:
+            if now - candidate.arrived_at >= MAX_WAIT_SECONDS and not candidate.block_reason.done():
+                candidate.call.interrupt(NOT_READY)
 
-    def _choose_next_turn(self) -> list[_Suspect]:
-        """Return all cleared suspects, or else the least blamed one if it may start.
+    def _choose_next_turn(self) -> list[_Candidate]:
+        """Return all cleared candidates, or else the least blamed one if it may start.
 
         The likeliest cause goes last, because each crash makes the calls behind it wait for another restart.
         """
         scores = {
-            suspect: self._detector.get_blame_score(suspect.request)
-            for suspect in self._waiting_suspects
-            if not suspect.block_reason.done()
+            candidate: self._detector.get_blame_score(candidate.request)
+            for candidate in self._waiting_candidates
+            if not candidate.block_reason.done()
         }
         if not scores:
             return []
-        if cleared := [suspect for suspect, score in scores.items() if not score]:
+        if cleared := [candidate for candidate, score in scores.items() if not score]:
             return cleared
         # Among equals, take the newest that has waited long enough. In an overload, the oldest would time out before its
         # response could clear the others.
-        cutoff = self._clock.monotonic() - SUSPECT_DELAY_SECONDS
-        least_blamed = min(reversed(scores), key=lambda suspect: (scores[suspect], suspect.arrived_at > cutoff))
-        return [least_blamed] if self._may_start_suspect(least_blamed) else []
+        cutoff = self._clock.monotonic() - CANDIDATE_DELAY_SECONDS
+        least_blamed = min(reversed(scores), key=lambda candidate: (scores[candidate], candidate.arrived_at > cutoff))
+        return [least_blamed] if self._may_start_candidate(least_blamed) else []
 
-    def _may_start_suspect(self, suspect: _Suspect) -> bool:
-        """Return whether the app is idle and has responded since its crash, or the suspect has waited long enough.
+    def _may_start_candidate(self, candidate: _Candidate) -> bool:
+        """Return whether the app is idle and has responded since its crash, or the candidate has waited long enough.
 
-        A suspect should run alone, because a crash then harms no other call and identifies its cause.
+        A candidate should run alone, because a crash then harms no other call and identifies its cause.
         """
         running = self._list_running()
-        if not (running or self._detector.is_app_suspect):
+        if not (running or self._detector.is_app_possibly_broken):
             return True
-        crashes_on_this_path = self._detector.get_crash_count(suspect.request)
-        waiting_since = max(suspect.arrived_at, self._turn_started_at) if self._current_turn else suspect.arrived_at
-        has_waited = self._clock.monotonic() - waiting_since >= SUSPECT_DELAY_SECONDS
+        crashes_on_this_path = self._detector.get_crash_count(candidate.request)
+        waiting_since = max(candidate.arrived_at, self._turn_started_at) if self._current_turn else candidate.arrived_at
+        has_waited = self._clock.monotonic() - waiting_since >= CANDIDATE_DELAY_SECONDS
         # `other.crash_count` travels with one call, and counts the crashes that hit its own attempts on any instance.
-        # Such a call is on its last attempt, so a suspect whose path has crashed this app more often must wait for it.
+        # Such a call is on its last attempt, so a candidate whose path crashes this app more often must wait for it.
         endangers_retry = any(0 < other.crash_count < crashes_on_this_path for other in running)
-        # Two suspects that always crash together would both be blocked, so they are separated halfway to that point.
-        is_likely_poison = self._detector.get_blame_score(suspect.request) >= BLOCK_SCORE_THRESHOLD / 2
-        endangers_suspect = is_likely_poison and any(
-            other.target != suspect.request.target and self._detector.get_crash_count(other) for other in running
+        # Two candidates that always crash together would both be blocked, so they are separated halfway to that point.
+        is_likely_poison = self._detector.get_blame_score(candidate.request) >= BLOCK_SCORE_THRESHOLD / 2
+        endangers_candidate = is_likely_poison and any(
+            other.target != candidate.request.target and self._detector.get_crash_count(other) for other in running
         )
-        return has_waited and not (endangers_retry or endangers_suspect)
+        return has_waited and not (endangers_retry or endangers_candidate)

@@ -13,8 +13,8 @@ from meshq_sidecar.inbound.admission.circuit_breaker import CircuitState
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
-SUSPECT_WAIT_SECONDS = 1.0
-"""How long a crash suspect occupies the prefetch while it waits for another suspect to finish."""
+CANDIDATE_WAIT_SECONDS = 1.0
+"""How long a poison candidate occupies the prefetch while it waits for another one to finish."""
 
 
 async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -23,7 +23,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     with context.admission.request_slot(message) as slot:
         if slot.waiter is not None:  # the message is in the waiting line
             may_back_off = request.crash_count and not message.source.ordered
-            if may_back_off and await _stays_behind_other_suspect(context, slot.waiter):
+            if may_back_off and await _stays_behind_other_candidate(context, slot.waiter):
                 delay_seconds = 1 + int(DEFERRAL_SECONDS * context.rng())
                 backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)
                 return Attempt(request, backoff, waits_for="the other messages that were running during a crash")
@@ -44,12 +44,12 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     return attempt
 
 
-async def _stays_behind_other_suspect(context: InboundContext, waiter: asyncio.Future[None]) -> bool:
+async def _stays_behind_other_candidate(context: InboundContext, waiter: asyncio.Future[None]) -> bool:
     while True:
-        await asyncio.wait([waiter], timeout=SUSPECT_WAIT_SECONDS)
+        await asyncio.wait([waiter], timeout=CANDIDATE_WAIT_SECONDS)
         if waiter.done():
             return False
-        if context.admission.is_suspect_running:
+        if context.admission.is_poison_candidate_running:
             return True
 
 

@@ -49,7 +49,7 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
         shared_failure=is_shared_failure,
     )
     if isinstance(decision, RetryAfterDelay) and context.admission.stop_reason is AdmissionReason.DRAINING:
-        # The kubelet kills an app after its grace period, which must not make its messages run one at a time as suspects.
+        # The kubelet kills an app after its grace period, which must not make its messages poison candidates.
         decision = decision._replace(request=replace(decision.request, crash_count=attempt.request.crash_count))
     attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
     return attempt

@@ -447,10 +447,10 @@ class JobTracker:
         return request.durable.accepted_in_outage and not (always_needs_store or message.is_first_delivery)
 
     def _decide_after_crash(self, request: Request, lost_holders: int) -> DurableDecision | None:
-        """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
+        """Dead-letter a job whose holder died in its last attempt, or retry it as a poison candidate.
 
-        Suspects run one at a time (the quarantine). Pods are lost for many reasons, so only the second loss makes a job
-        a suspect. Return None if the job may start.
+        Candidates run one at a time (the quarantine). Pods are lost for many reasons, so only the second loss makes a
+        job a candidate. Return None if the job may start.
         """
         if request.counted_attempts > self._context.policy.retry_policy.attempts:
             detail = (
@@ -466,7 +466,7 @@ class JobTracker:
     def _is_alone(self, request: Request) -> bool:
         """Return whether this job would be to blame if the instance died now."""
         admission = self._context.admission
-        # Suspects run one at a time.
+        # Poison candidates run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
     def _build_acquire(self, job: TrackedJob, request: Request) -> Acquire:

@@ -62,7 +62,7 @@ class _Checkpoint(Struct, frozen=True, kw_only=True, array_like=True):
         )
 
     def apply(self, request: Request) -> Request:
-        crash_count = max(request.crash_count, self.crash_count)  # a job's record can also make it a suspect
+        crash_count = max(request.crash_count, self.crash_count)  # a job's record can also count a crash
         request = replace(request, attempt=self.attempt, crash_count=crash_count, retry_state=self.retry_state)
         return request.with_delivery(deferrals=self.deferrals, first_deferred_ms=self.first_deferred_ms)
 

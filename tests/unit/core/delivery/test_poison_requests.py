@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.delivery.poison_requests import (
+    CANDIDATE_TTL_SECONDS,
     INITIAL_BLOCK_SECONDS,
     MAX_BLOCK_SECONDS,
-    MAX_SUSPECT_REQUESTS,
-    SUSPECT_TTL_SECONDS,
+    MAX_CANDIDATES,
     PoisonRequestDetector,
 )
 from meshq.core.protocol.message import Request
@@ -82,7 +82,7 @@ def test_no_request_is_blocked_if_app_never_responds() -> None:
     detector = PoisonRequestDetector()
     for _ in range(9):
         assert detector.record_crash(CRASH, 1, 0.0) is None
-        assert detector.is_app_suspect
+        assert detector.is_app_possibly_broken
     assert (detector.get_block_reason(CRASH, 0.0), detector.get_crash_count(CRASH)) == ("", 9)
 
 
@@ -90,17 +90,17 @@ def test_crash_record_expires_unless_the_same_request_crashes_the_app_again() ->
     detector = detector_after_crashes(1)
     detector.record_crash(OTHER, 1, 1.0)
     detector.record_crash(CRASH, 1, 100.0)
-    assert detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)
+    assert detector.has_recent_crash(CANDIDATE_TTL_SECONDS + 2)
     assert (detector.get_crash_count(OTHER), detector.get_crash_count(CRASH)) == (0, 2)
 
 
 def test_crash_records_are_bounded_by_age_and_count() -> None:
     detector = detector_after_crashes(1)
-    for number in range(MAX_SUSPECT_REQUESTS):
+    for number in range(MAX_CANDIDATES):
         detector.record_crash(replace(CRASH, target=b"/%d" % number), 1, 1.0)
     assert detector.get_crash_count(CRASH) == 0
-    assert detector.has_recent_crash(SUSPECT_TTL_SECONDS)
-    assert not detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)
+    assert detector.has_recent_crash(CANDIDATE_TTL_SECONDS)
+    assert not detector.has_recent_crash(CANDIDATE_TTL_SECONDS + 2)
 
 
 def test_crash_counts_if_no_request_held_a_slot() -> None:

@@ -78,7 +78,7 @@ async def test_pod_death_counts_as_an_attempt_only_for_a_job_that_ran_alone(harn
     await orders.kill()
     orders = await harness.start("orders", MESHQ_RETRY="2:1s")
     await orders.app.next_requests(2)
-    assert len(orders.app.in_flight) == 2, "one lost pod makes no job a suspect"
+    assert len(orders.app.in_flight) == 2, "one lost pod makes no job a poison candidate"
     for _ in range(3):
         await asyncio.sleep(1)
         await orders.kill()
@@ -172,7 +172,7 @@ async def test_copy_does_not_replace_a_success_that_is_not_yet_recorded(harness:
     assert await get_state(harness, job_id) == "succeeded"
 
 
-async def test_pod_death_counts_for_a_crash_suspect_on_a_busy_instance(harness: Harness) -> None:
+async def test_pod_death_counts_for_a_poison_candidate_on_a_busy_instance(harness: Harness) -> None:
     orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
     job_id = await shop.send("orders")
     for is_busy in (False, True, True):

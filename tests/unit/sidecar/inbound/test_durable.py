@@ -438,7 +438,7 @@ async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness
     for _ in range(5):
         request = await orders.app.next_request()
         await asyncio.sleep(0.5)
-        assert orders.app.in_flight == [request], "suspects are retried one at a time"
+        assert orders.app.in_flight == [request], "poison candidates are retried one at a time"
         attempts.append((request.id, request.attempt))
         if request.id == poison:
             request.reset()

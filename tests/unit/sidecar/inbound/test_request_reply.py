@@ -350,14 +350,14 @@ async def test_request_is_rejected_for_five_seconds_after_two_failures_only_if_t
     assert (await checkout.call("orders", "POST /crash")).status == 200
 
 
-async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_attempt(harness: Harness) -> None:
+async def test_poison_candidate_waits_for_a_call_that_is_on_its_last_attempt(harness: Harness) -> None:
     orders, checkout = await start(harness)
     crash = checkout.call("orders", "GET /crash")
     for _ in range(2):
         await orders.app.next_request()
         orders.app.crash()
     await crash
-    await asyncio.sleep(10)  # the request is no longer blocked, but is still a suspect
+    await asyncio.sleep(10)  # the request is no longer blocked, but is still a poison candidate
 
     await publish(harness, replace(GET, target=b"/last-attempt", attempt=2, crash_count=1))
     checkout.call("orders", "GET /crash")
@@ -370,7 +370,7 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     assert [request.target for request in orders.app.in_flight] == ["/other", "/crash"]
 
 
-async def test_likeliest_poison_request_starts_after_the_other_suspects(harness: Harness) -> None:
+async def test_likeliest_poison_request_starts_after_the_other_candidates(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for targets in (["/crash"], ["/buy", "/buy"]):  # a call that runs alone gets more of the blame
         calls = [checkout.call("orders", f"POST {target}") for target in targets]
