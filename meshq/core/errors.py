@@ -1,7 +1,7 @@
 """meshq's own error codes: one table that drives responses, retries and documentation.
 
 A code is machine-readable and never changes its meaning. The detail is a human-readable explanation with the fix. An
-app's own errors pass through the mesh unchanged and are not in the table.
+app's own errors cross the mesh unchanged and are not in the table.
 """
 
 from collections.abc import Iterator

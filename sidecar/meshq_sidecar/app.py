@@ -89,8 +89,8 @@ from meshq_sidecar.inbound.unwritten import publish_unwritten
 from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
+from meshq_sidecar.outbound.external_hosts import ExternalHostProxy
 from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
-from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
 from meshq_sidecar.peer_to_peer.broker import PeerBroker
@@ -577,7 +577,7 @@ class Sidecar:
             settings,
             self.caller,
             api_router.handle,
-            self._close_on_stop(_create_passthrough_proxy(settings, self._memory)),
+            self._close_on_stop(_create_external_host_proxy(settings, self._memory)),
             has_received_key=has_received_key,
             get_in_flight_requests=self._receiver.list_running_requests,
         )
@@ -818,7 +818,7 @@ def _build_app_port_limits(settings: Settings) -> HttpLimits:
     )
 
 
-def _create_passthrough_proxy(settings: Settings, memory: MemoryBudget) -> PassthroughProxy:
+def _create_external_host_proxy(settings: Settings, memory: MemoryBudget) -> ExternalHostProxy:
     create_http1 = partial(
         Client,
         max_response=settings.max_body,
@@ -828,7 +828,7 @@ def _create_passthrough_proxy(settings: Settings, memory: MemoryBudget) -> Passt
         memory=memory.outbound,
     )
     create_http2 = partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header)
-    return PassthroughProxy(create_http1, create_http2)
+    return ExternalHostProxy(create_http1, create_http2)
 
 
 def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:

@@ -359,7 +359,7 @@ class Backlog:
         return count
 
     def _invite_late_calls(self, lines: list[WaitingLine], count: int, now: float) -> None:
-        """Use spare room for calls that must pass through the queue (`fastPath: false`)."""
+        """Use spare room for calls that must go through the queue (`fastPath: false`)."""
         for line in sorted(lines, key=lambda each: -each.key.priority):
             while count > 0 and line.overflow and self._try_enqueue_next(line, now):
                 count -= 1

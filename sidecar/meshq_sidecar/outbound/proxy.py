@@ -30,7 +30,7 @@ from meshq.interfaces import HttpExchange, StreamUndecidedError
 from meshq.messaging.caller import Caller
 from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq.settings import Settings
-from meshq_sidecar.outbound.passthrough import PassthroughProxy
+from meshq_sidecar.outbound.external_hosts import ExternalHostProxy
 
 ApiHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of requests to the sidecar's own API, which is every `/v1/` path except `/v1/call/`.
@@ -74,7 +74,7 @@ class OutboundProxy:
         settings: The sidecar's configuration.
         caller: Sends the calls.
         api_handler: Handles requests to the sidecar's own API.
-        passthrough_proxy: Forwards requests to hosts outside the mesh.
+        external_host_proxy: Forwards requests to hosts outside the mesh.
         has_received_key: Returns whether the app received this idempotency key from another service.
         get_in_flight_requests: Returns the inbound requests that the app is processing.
     """
@@ -84,14 +84,14 @@ class OutboundProxy:
         settings: Settings,
         caller: Caller,
         api_handler: ApiHandler,
-        passthrough_proxy: PassthroughProxy,
+        external_host_proxy: ExternalHostProxy,
         has_received_key: Callable[[bytes], bool] = lambda idempotency_key: False,
         get_in_flight_requests: Callable[[], Iterable[Request]] = lambda: (),
     ) -> None:
         self._caller = caller
         self._api_handler = api_handler
-        self._passthrough_proxy = passthrough_proxy
-        self._passthrough_hosts = frozenset(settings.passthrough)
+        self._external_host_proxy = external_host_proxy
+        self._external_hosts = frozenset(settings.passthrough)
         self._port = settings.port
         self._domain = settings.domain
         self._namespace = settings.namespace
@@ -207,8 +207,8 @@ class OutboundProxy:
         url = _parse_absolute_url(target)
         name = url.hostname or ""
         port = url.port or 80
-        if name in self._passthrough_hosts or f"{name}:{port}" in self._passthrough_hosts:
-            self._passthrough_proxy.forward(exchange, name, port, to_origin_form(target))
+        if name in self._external_hosts or f"{name}:{port}" in self._external_hosts:
+            self._external_host_proxy.forward(exchange, name, port, to_origin_form(target))
             return
         destination = self._parse_host(url.netloc, self._domain)
         if isinstance(destination, Address):

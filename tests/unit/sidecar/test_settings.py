@@ -285,7 +285,7 @@ async def test_domain_replaces_the_suffix_of_mesh_host_names(harness: Harness) -
     assert await checkout.resolve("orders.shop") == ("NOERROR", ["127.0.0.1"])
 
 
-async def test_passthrough_forwards_only_the_listed_hosts(harness: Harness) -> None:
+async def test_only_the_listed_external_hosts_are_forwarded(harness: Harness) -> None:
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="203.0.113.7")
     # Nothing listens there, so a forwarded request is a bad gateway.
     for host, error in (("203.0.113.7", "bad-gateway"), ("203.0.113.8", "misdirected")):

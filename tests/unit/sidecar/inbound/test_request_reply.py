@@ -19,7 +19,7 @@ POST = replace(GET, method="POST", body=b"x")
 
 
 async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
-    """Start a service whose calls all pass through its queue."""
+    """Start a service whose calls all go through its queue."""
     pods = await harness.start("orders", **settings), await harness.start_client("checkout")
     await harness.set_route("orders", fastPath=False)
     return pods

@@ -20,7 +20,7 @@ MAX_CLIENTS = 64
 """Above this number of HTTP clients, the oldest unused one is closed."""
 
 
-class PassthroughProxy:
+class ExternalHostProxy:
     """A forward proxy for hosts outside the mesh. A request keeps its HTTP version.
 
     The arguments create an HTTP/1.1 and an HTTP/2 client for an IP address and a port.

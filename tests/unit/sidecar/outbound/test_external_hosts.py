@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from meshq_sidecar.outbound import passthrough
+from meshq_sidecar.outbound import external_hosts
 from tests.support.harness import App, Harness, Pod
 
 PARTNER = "192.0.2.1"
@@ -43,7 +43,7 @@ def own_addresses(monkeypatch: pytest.MonkeyPatch) -> set[str]:
             if address[0] not in addresses:
                 raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
 
-    monkeypatch.setattr(passthrough, "socket", SimpleNamespace(**vars(socket) | {"socket": Socket}))
+    monkeypatch.setattr(external_hosts, "socket", SimpleNamespace(**vars(socket) | {"socket": Socket}))
     return addresses
 
 
@@ -62,7 +62,7 @@ def proxy(pod: Pod, host: str, method: str = "GET", headers: Mapping[str, str] =
 # --- MESHQ_PASSTHROUGH ------------------------------------------------------------------------------------------------
 
 
-async def test_passthrough_host_is_proxied_without_mesh_headers(harness: Harness) -> None:
+async def test_external_host_is_proxied_without_mesh_headers(harness: Harness) -> None:
     server = await start_server(harness)
     server.respond_with(201, b"made", headers={"A": "b", "Meshq-Error": "forged"})
     token = "s3cret-s3cret-s3cret"
@@ -78,7 +78,7 @@ async def test_passthrough_host_is_proxied_without_mesh_headers(harness: Harness
     assert (await proxy(checkout, host, "HEAD", headers)).headers["Content-Length"] == "4"
 
 
-async def test_only_hosts_and_ports_in_the_passthrough_list_are_proxied(harness: Harness, dns: dict[str, str]) -> None:
+async def test_only_listed_external_hosts_and_ports_are_proxied(harness: Harness, dns: dict[str, str]) -> None:
     listed, other = await start_server(harness), await start_server(harness)
     dns |= {"sub.partner.example": PARTNER, "evil.example": PARTNER}
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH=f"partner.example:{listed.port}")
@@ -93,7 +93,7 @@ async def test_only_hosts_and_ports_in_the_passthrough_list_are_proxied(harness:
 
 
 @pytest.mark.parametrize("address", [*FORBIDDEN, "10.0.0.7"])
-async def test_passthrough_host_is_rejected_if_it_resolves_to_this_pod_or_a_metadata_service(
+async def test_external_host_is_rejected_if_it_resolves_to_this_pod_or_a_metadata_service(
     harness: Harness, dns: dict[str, str], own_addresses: set[str], address: str
 ) -> None:
     own_addresses.add("10.0.0.7")
@@ -106,7 +106,7 @@ async def test_passthrough_host_is_rejected_if_it_resolves_to_this_pod_or_a_meta
     assert (response.status, response.error, server.requests) == (421, "misdirected", [])
 
 
-async def test_passthrough_host_is_rejected_if_its_address_cannot_be_checked(
+async def test_external_host_is_rejected_if_its_address_cannot_be_checked(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_socket(*_: object) -> None:
@@ -114,7 +114,7 @@ async def test_passthrough_host_is_rejected_if_its_address_cannot_be_checked(
 
     server = await start_server(harness)
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="partner.example")
-    monkeypatch.setattr("meshq_sidecar.outbound.passthrough.socket.socket", no_socket)
+    monkeypatch.setattr("meshq_sidecar.outbound.external_hosts.socket.socket", no_socket)
 
     response = await proxy(checkout, f"partner.example:{server.port}")
 
@@ -140,7 +140,7 @@ async def test_bodies_larger_than_max_body_are_streamed(harness: Harness) -> Non
 async def test_websocket_is_tunnelled_and_outlasts_the_eviction_of_clients(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(passthrough, "MAX_CLIENTS", 1)
+    monkeypatch.setattr(external_hosts, "MAX_CLIENTS", 1)
     server, other = await start_server(harness), await start_server(harness)
     server.handler = None
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="partner.example")
