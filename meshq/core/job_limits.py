@@ -32,7 +32,7 @@ MAX_CONCURRENCY = 1000
 PERMIT_LEASE_MS = 10_000
 """How long a reservation lasts, or the permit of a dead instance."""
 RECHECK_MS = 5000
-"""How long a refusal by a concurrency stands without a release, because permits can also expire."""
+"""How long a refusal by a concurrency stands if no permit is freed, because permits can also expire."""
 SLOT_DESCRIPTION = "a free slot"
 """What a held job waits for if no allowance blocks it."""
 

@@ -301,7 +301,7 @@ class Runner:
     async def _finish_startup(self, replica: Replica) -> None:
         await replica.wait_until_subscribed()
         if self._scaler is not None and replica.spec.starts_only_to_subscribe:
-            await self._scaler.release(replica, self._sampler.activate)
+            await self._scaler.hand_over(replica, self._sampler.activate)
 
     async def _announce_ready(self) -> None:
         """Announce that the mesh is ready, after all apps have subscribed and idle ones are scaled to zero."""

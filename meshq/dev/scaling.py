@@ -4,7 +4,7 @@ A topic is one major version of a service, and its scaling signal contains the d
 topic's load. That count is None while it is unknown.
 
 An app with `min: 0` could never be activated by an event to which it has not subscribed yet. So the runner starts one
-replica anyway, which is exempt from scaling down until the runner calls `ReplicaScaler.release`.
+replica anyway, which is exempt from scaling down until the runner calls `ReplicaScaler.hand_over`.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ class ReplicaScaler:
         self._closed = True
         await self._tasks.close()
 
-    async def release(self, replica: Replica, activate: Callable[[str], None]) -> None:
+    async def hand_over(self, replica: Replica, activate: Callable[[str], None]) -> None:
         """Hand a replica over to autoscaling once its app has subscribed to events, and stop it if it is idle.
 
         Args:

@@ -761,7 +761,7 @@ class Sidecar:
         await self._inbound_capture.close(max(0.0, deadline - loop.time()))
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         self._job_waits.drain()
-        self._capture.release()
+        self._capture.stop_capturing()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         await self._receiver.consumers.drain_results()
         if self._spool_forwarder is not None:
@@ -771,7 +771,7 @@ class Sidecar:
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
-        self._capture.release()
+        self._capture.stop_capturing()
         await self._inbound_capture.close(timeout=0.0)
         has_calls = len(self.caller.request_reply_client) > 0
         await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if has_calls else IDLE_SHUTDOWN_GRACE_SECONDS)

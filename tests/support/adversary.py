@@ -101,9 +101,9 @@ class Adversary:
 
         error = ErrorReply(id=record.id, code=Code.DENIED, detail="forged", retryable=True)
         own_claim = frames.Claim(id=record.id, address=replace(address, service="mallory", inbox=1))
-        release = build_frame(frames.Release, record.id, address, from_caller=False)
+        returned = build_frame(frames.Return, record.id, address, from_caller=False)
         room = frames.Room(service=address.service, inbox=address.inbox, count=100)
-        to_caller = choose([response, error, frame, release, own_claim, room])
+        to_caller = choose([response, error, frame, returned, own_claim, room])
         self._deliver(
             Publication(
                 exchange=REPLIES_EXCHANGE,
@@ -139,7 +139,7 @@ class Adversary:
 
 def _describe(record: Record) -> str:
     if isinstance(record, CallFrame):
-        reason = record.reason.value if isinstance(record, frames.Release) else getattr(record, "error", "")
+        reason = record.reason.value if isinstance(record, frames.Return) else getattr(record, "error", "")
         return f"{type(record).__name__} {record.address.number % 1000} {reason}".strip()
     if isinstance(record, Request):
         return f"request {record.call.number % 1000} for {record.target.decode()}"

@@ -1,11 +1,11 @@
 """Builds any frame about a call from the same arguments, for tests that forge one of each type."""
 
 from meshq.core.protocol import frames
-from meshq.core.protocol.frames import CallAddress, CallFrame, ReleaseReason
+from meshq.core.protocol.frames import CallAddress, CallFrame, ReturnReason
 
 _STREAM_FRAME_TYPES = (frames.Data, frames.End, frames.Ack, frames.Reset)
 CALLER_FRAME_TYPES = (frames.Grant, *_STREAM_FRAME_TYPES)
-HOLDER_FRAME_TYPES = (frames.Head, *_STREAM_FRAME_TYPES, frames.Claim, frames.Running, frames.Release)
+HOLDER_FRAME_TYPES = (frames.Head, *_STREAM_FRAME_TYPES, frames.Claim, frames.Running, frames.Return)
 CALL_FRAME_TYPES = (frames.Grant, *HOLDER_FRAME_TYPES)
 
 
@@ -36,6 +36,6 @@ def build_frame(
         "credit": size,
         "length": size or None,
         "body": body,
-        "reason": ReleaseReason.NOT_READY,
+        "reason": ReturnReason.NOT_READY,
     }
     return frame_type(**{name: value for name, value in values.items() if name in frame_type.__struct_fields__})

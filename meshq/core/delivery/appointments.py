@@ -6,12 +6,12 @@ The *holder* is the one instance that may run a call. Only the calling sidecar c
 1. The caller publishes a *copy* of the call, and another whenever the broker may have lost it.
 2. An instance takes a copy from the queue, and sends the caller a *claim*.
 3. The caller accepts one claim with a *grant*, and rejects the others with a *reset* (`decide_claim`).
-4. The holder runs the call and replies, or returns the call to the caller with a *release* (`decide_grant`).
+4. The holder runs the call and replies, or *returns* the call to the caller (`decide_grant`).
 
 A call that is sent directly to an instance is its own grant, and starts at step 4.
 
 The caller numbers each copy and each appointment, and uses no number twice. An instance starts an appointment at most
-once, and never after releasing it (`Ledger`). So a call can start a second time only if its caller decides that this is
+once, and never after returning it (`Ledger`). So a call can start a second time only if its caller decides that this is
 safe. docs/internals/calls.md has the details.
 """
 
@@ -59,7 +59,7 @@ def decide_claim(current: Appointment | None, oldest_valid_copy: int, inbox: int
 
 
 def may_replace_holder(is_idempotent: bool, crash_count: int) -> bool:
-    """Return whether a holder that has not released the call, and so may have started it, can be replaced."""
+    """Return whether a holder that has not returned the call, and so may have started it, can be replaced."""
     return is_idempotent and crash_count + 1 < MAX_CRASHES_PER_CALL
 
 
@@ -74,7 +74,7 @@ class Status(Enum):
 
     UNSEEN = auto()
     HELD = auto()
-    ENDED = auto()  # by a reply, a release or a reset
+    ENDED = auto()  # by a reply, a `Return` or a reset
     FORGOTTEN = auto()  # it is so old that it may have ended
 
 
@@ -83,14 +83,14 @@ class GrantDecision(Enum):
 
     START = auto()
     RUNNING = auto()  # report that the call is still in progress
-    REPEAT_REPLY = auto()  # resend the reply or the release, or send a reset if neither is stored
-    RELEASE = auto()
+    REPEAT_REPLY = auto()  # resend the reply or the `Return`, or send a reset if neither is stored
+    RETURN = auto()
 
 
 def decide_grant(status: Status, has_copy: bool) -> GrantDecision:
     """Decide on a grant. A call that is sent directly is a grant together with its copy."""
     if status is Status.UNSEEN:
-        return GrantDecision.START if has_copy else GrantDecision.RELEASE
+        return GrantDecision.START if has_copy else GrantDecision.RETURN
     return GrantDecision.RUNNING if status is Status.HELD else GrantDecision.REPEAT_REPLY
 
 
@@ -99,7 +99,7 @@ class Ledger:
 
     Only the latest ended appointments are stored individually. For older ones, the ledger keeps the highest number in
     each block. An unknown appointment up to that number may have run already, so it is `FORGOTTEN`: neither started nor
-    released, however late it arrives.
+    returned, however late it arrives.
     """
 
     def __init__(self) -> None:

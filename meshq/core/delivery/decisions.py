@@ -20,7 +20,7 @@ from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, Reque
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.cause import Cause, parse_cause
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_retry_state
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
@@ -34,15 +34,15 @@ The first crash may be the instance's own problem. After the second, the call is
 """
 
 
-class Release(NamedTuple):
+class ReturnCall(NamedTuple):
     """Decision: return the request-reply call, so that another instance can take it."""
 
-    reason: ReleaseReason
+    reason: ReturnReason
     crash_count: int = 0
     """The call's new `Request.crash_count`, for a retry."""
 
 
-NOT_READY = Release(ReleaseReason.NOT_READY)
+NOT_READY = ReturnCall(ReturnReason.NOT_READY)
 
 
 class DropRequest(NamedTuple):
@@ -121,7 +121,7 @@ class Forward(NamedTuple):
 
 
 DurableDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue | Forward | DropRequest
-CallDecision = HttpResponse | Problem | Release | DropRequest
+CallDecision = HttpResponse | Problem | ReturnCall | DropRequest
 
 DEFERRAL_SECONDS = 5
 """Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
@@ -170,7 +170,7 @@ def get_remaining_ms(request: Request, mesh_ms: int, is_clock_synchronised: bool
 
 def decide_before_call(
     request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
-) -> StartAttempt | DropRequest | Release | Problem:
+) -> StartAttempt | DropRequest | ReturnCall | Problem:
     """Decide whether a request-reply call may start.
 
     Args:
@@ -187,14 +187,14 @@ def decide_before_call(
     if selector is not None and not selector.matches(version):
         if request.selector_misses >= MAX_SELECTOR_MISSES:
             return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} accepted the call")
-        return Release(ReleaseReason.SELECTOR)
+        return ReturnCall(ReturnReason.SELECTOR)
     return START_ATTEMPT
 
 
 def decide_after_call(
     request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int, can_resend: bool = True
-) -> HttpResponse | Problem | Release:
-    """Return the response to send to the caller after an attempt, or `Release` to retry the call.
+) -> HttpResponse | Problem | ReturnCall:
+    """Return the response to send to the caller after an attempt, or `ReturnCall` to retry the call.
 
     Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`. `can_resend` is False
     once a streamed body has been started, which rules them out.
@@ -211,7 +211,7 @@ def decide_after_call(
     crash_count = request.crash_count + outcome.possible_start_count
     is_retryable = is_idempotent and crash_count < MAX_CRASHES_PER_CALL
     if is_retryable and can_resend and request.attempt < max_attempts:
-        return Release(ReleaseReason.RETRY, crash_count)
+        return ReturnCall(ReturnReason.RETRY, crash_count)
     if failure_kind is FailureKind.TIMEOUT:
         return Problem(Code.DEADLINE, detail, retryable=is_idempotent)
     return Problem(Code.BAD_GATEWAY, detail, retryable=is_retryable)

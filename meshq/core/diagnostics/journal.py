@@ -17,9 +17,9 @@ from meshq.core.delivery.decisions import (
     CancelRequest,
     Completion,
     DropRequest,
-    Release,
     Requeue,
     RetryAfterDelay,
+    ReturnCall,
     SendToDeadLetters,
 )
 from meshq.core.errors import Problem
@@ -45,7 +45,7 @@ DECISION_NAMES = {
     RetryAfterDelay: "retry",
     SendToDeadLetters: "dead",
     Requeue: "requeued",
-    Release: "requeued",
+    ReturnCall: "requeued",
     Problem: "rejected",
     DropRequest: "expired",
     CancelRequest: "cancelled",

@@ -64,7 +64,7 @@ class Running(CallFrame, frozen=True, tag="running"):
     from_caller: ClassVar[bool] = False
 
 
-class ReleaseReason(Enum):
+class ReturnReason(Enum):
     """Why an instance returns a request-reply call to its caller."""
 
     NOT_READY = "not-ready"  # the app has no capacity, or did not accept the call; does not count as an attempt
@@ -74,15 +74,15 @@ class ReleaseReason(Enum):
     LOST = "lost"  # the instance has no copy of the call
 
     @classmethod
-    def _missing_(cls, value: object) -> "ReleaseReason":
+    def _missing_(cls, value: object) -> "ReturnReason":
         return cls.NOT_READY  # a newer version of meshq may have more reasons
 
 
-class Release(CallFrame, frozen=True, kw_only=True, tag="release"):
+class Return(CallFrame, frozen=True, kw_only=True, tag="release"):
     """The holder returns the call, and will not start it under this appointment."""
 
     from_caller: ClassVar[bool] = False
-    reason: ReleaseReason
+    reason: ReturnReason
     crash_count: Count = 0
     """The call's new `Request.crash_count`."""
 
@@ -204,4 +204,4 @@ class Purged(WireStruct, frozen=True, kw_only=True, tag="purged"):
     queue: AmqpName
 
 
-Frame = Claim | Grant | Running | Release | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong | Purged
+Frame = Claim | Grant | Running | Return | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong | Purged

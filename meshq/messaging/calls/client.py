@@ -8,7 +8,7 @@ instance that it appoints is the call's *holder*. There are three ways to find o
   which the caller accepts with a *grant* or rejects with a *reset*.
 - The call waits at the caller, in its *overflow*, until an instance offers *room*. backlog.py decides which calls do.
 
-The caller then repeats the grant as a liveness *probe*, until the holder responds, *releases* (returns) the call, or is
+The caller then repeats the grant as a liveness *probe*, until the holder responds, *returns* the call, or is
 lost. A *captured* call, which the app had addressed to a Kubernetes Service, may also be *withdrawn* from the mesh in
 order to *pass through* to that Service.
 """
@@ -23,7 +23,7 @@ from meshq.core.backoff import backoff_seconds
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import SAFE_METHODS, HttpResponse
 from meshq.core.protocol import frames
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.protocol.topology import call_destination
 from meshq.core.registry.capture import ServicePort
 from meshq.core.traffic.routing import explain_unroutable
@@ -328,8 +328,8 @@ class RequestReplyClient:
                     self._dispatcher.on_claim(call, event, oldest_valid_copy=call.copy_number)
                 case frames.CallFrame() if not call.is_held_at(event.address):  # from a former holder
                     continue
-                case frames.Release():
-                    self._on_release(call, call.holder, event)
+                case frames.Return():
+                    self._on_call_returned(call, call.holder, event)
                 case frames.Reset():
                     self._on_holder_lost(call, watch)
                 case frames.CallFrame():  # the response to a probe: the call is still running
@@ -373,31 +373,31 @@ class RequestReplyClient:
                 ):
                     _withdraw_if_asked(call)
 
-    def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:
+    def _on_call_returned(self, call: PendingCall, holder: Target, frame: frames.Return) -> None:
         was_sent_directly = call.appointment is not None and call.appointment.copy is None
         if was_sent_directly and not call.has_placeholder:
-            self._sender.metrics.count(f"fast_path_fallback:{release.reason.value}")
-        match release.reason:
+            self._sender.metrics.count(f"fast_path_fallback:{frame.reason.value}")
+        match frame.reason:
             # An instance that has claimed a placeholder had a free slot, and may still have room for small calls.
-            case ReleaseReason.NOT_READY if not call.has_placeholder:
+            case ReturnReason.NOT_READY if not call.has_placeholder:
                 holder.on_rejected(self._clock.monotonic())
-            case ReleaseReason.NO_STORE:
+            case ReturnReason.NO_STORE:
                 call.has_lacked_store = True
                 # The default timeout does not run while a call has a holder, but this one has only been waiting.
                 if self._clock.monotonic() - call.waiting_since >= call.timeout_ms / 1000:
                     call.dismiss_holder()
                     raise ProblemError(DEADLINE_PASSED)
-            case ReleaseReason.SELECTOR:
+            case ReturnReason.SELECTOR:
                 call.count_selector_miss()
-            case ReleaseReason.RETRY:
+            case ReturnReason.RETRY:
                 if not call.may_retry:
                     raise ProblemError(problems.explain_unknown_outcome(call))
                 self.stats.record_holder_failure(call)
-                call.count_crash(release.crash_count)
+                call.count_crash(frame.crash_count)
                 call.interrupted_at = self._clock.monotonic()
                 self._timers.resume_wait(call)
         call.dismiss_holder()
-        if release.reason is ReleaseReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
+        if frame.reason is ReturnReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
             raise ProblemError(DEADLINE_PASSED)  # every instance would return it, until its monotonic timer fires
 
     def _has_begun_upload(self, call: PendingCall) -> bool:

@@ -5,9 +5,9 @@ is its own appointment. For a *copy* of a call from the shared queue, the instan
 a *grant* (the appointment) or a *reset* (drop the copy). A later reset cancels the call. If the copy is only a
 *placeholder* for a call with a large body, the caller responds to the claim by sending that call directly.
 
-The holder ends its appointment with a reply, or with a *release*, which returns the call to the caller. Any of these
-messages can be lost, so the caller repeats its grant as a *probe*. The holder then reports that the call is running, or
-repeats its reply or release. A `Ledger` of past appointments ensures that none starts twice.
+The holder ends its appointment with a reply, or with a `Return` frame, which hands the call back to the caller. Any of
+these messages can be lost, so the caller repeats its grant as a *probe*. The holder then reports that the call is
+running, or repeats its reply or `Return`. A `Ledger` of past appointments ensures that none starts twice.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
 from meshq.core.protocol import frames
-from meshq.core.protocol.frames import CallAddress, ReleaseReason
+from meshq.core.protocol.frames import CallAddress, ReturnReason
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
@@ -46,7 +46,7 @@ MAX_SILENT_CALLERS = 1000
 UNREACHABLE_CALLER_SECONDS = 30.0
 """How long claims are repeated to a reply queue whose node is down. By then, its caller has reconnected to another."""
 MAX_KEPT_REPLIES = 10_000
-"""How many replies and releases are kept, in case their callers have missed them."""
+"""How many replies and `Return` frames are kept, in case their callers have missed them."""
 MAX_KEPT_BYTES = 8 * 2**20
 IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
@@ -70,7 +70,7 @@ class Origin(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """An appointment of this instance, until it is ended with `reply`, `stream`, `release` or `end`."""
+    """An appointment of this instance, until it is ended with `reply`, `stream`, `return_call` or `end`."""
 
     key: AppointmentKey
     """The calling service, the call ID, and the number that the caller has given this appointment."""
@@ -103,10 +103,10 @@ class _UnconfirmedClaims(NamedTuple):
 
 
 class _KeptReply(Struct, kw_only=True):
-    """An encoded reply or release, with the address and the monotonic time at which it was last sent."""
+    """An encoded reply or `Return` frame, with the address and the monotonic time at which it was last sent."""
 
     record: bytes
-    is_release: bool
+    is_return: bool
     reply_to: str
     sent_at: float
 
@@ -160,7 +160,7 @@ class Holder:
         """Ask the caller of a queued copy for its appointment. Return None if the copy is to be dropped.
 
         A silent caller must not block the queue, so its copy is dropped. The call is not lost: a caller that grants the
-        claim later gets a release and resends the call, and a caller that has lost its reply queue resends it anyway.
+        claim later gets a `Return` and resends the call, and a caller that has lost its reply queue resends it anyway.
 
         Raises:
             ClaimFailedError: This sidecar cannot publish the claim.
@@ -253,17 +253,17 @@ class Holder:
         """
         self.end(hold)
         self.peers.send_reply(hold.reply_to, record, owner)
-        self._keep_for_probes(hold, record, is_release=False)
+        self._keep_for_probes(hold, record, is_return=False)
 
-    def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
+    def return_call(self, hold: Hold, reason: ReturnReason, crash_count: int = 0) -> None:
         """Return the call to its caller. This is binding: the appointment will not start."""
         self.end(hold)
         _, call_id, number = hold.key
         record = encode(
-            frames.Release(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
+            frames.Return(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
         )
         self.peers.send_reply(hold.reply_to, record)
-        self._keep_for_probes(hold, record, is_release=True)
+        self._keep_for_probes(hold, record, is_return=True)
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
         """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
@@ -294,9 +294,9 @@ class Holder:
             self._ledger.end(hold.key)
             hold.on_reset = noop
 
-    def _keep_for_probes(self, hold: Hold, record: bytes, *, is_release: bool) -> None:
+    def _keep_for_probes(self, hold: Hold, record: bytes, *, is_return: bool) -> None:
         self._kept_replies[hold.key] = _KeptReply(
-            record=record, is_release=is_release, reply_to=hold.reply_to, sent_at=self._clock.monotonic()
+            record=record, is_return=is_return, reply_to=hold.reply_to, sent_at=self._clock.monotonic()
         )
         self._kept_bytes += len(record)
         if len(self._kept_replies) > MAX_KEPT_REPLIES:
@@ -382,9 +382,9 @@ class Holder:
             claim.hold_future.set_result(hold)
         if decision is GrantDecision.RUNNING:
             self.peers.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
-        elif decision is GrantDecision.RELEASE:
+        elif decision is GrantDecision.RETURN:
             # The call never arrived, or its copy was dropped. The ledger now keeps it from starting later.
-            self.release(self._start(key, origin, noop), ReleaseReason.LOST)
+            self.return_call(self._start(key, origin, noop), ReturnReason.LOST)
         elif decision is GrantDecision.REPEAT_REPLY:
             self._repeat_reply(grant, key, origin.reply_to)
 
@@ -399,7 +399,7 @@ class Holder:
             self.peers.send_reply(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
             return
         may_be_in_transit = kept.reply_to == reply_to and now < kept.sent_at + IN_TRANSIT_SECONDS
-        if may_be_in_transit and not kept.is_release:  # a release is as small as the frame that would replace it
+        if may_be_in_transit and not kept.is_return:  # a `Return` is as small as the frame that would replace it
             self.peers.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         else:
             kept.reply_to = reply_to

@@ -293,7 +293,7 @@ class Inbox:
                 call.post(frame)
                 return
         # Nothing here awaits the frame, so reset the call at the instance, unless the frame itself ends the call.
-        if not isinstance(frame, frames.Reset | frames.Release) and service in self._called_services:
+        if not isinstance(frame, frames.Reset | frames.Return) and service in self._called_services:
             self.send_reset(frame.id, frame.address)
 
     # --- streams ------------------------------------------------------------------------------------------------------

@@ -76,14 +76,14 @@ class WaitingLine:
         return self.key.priority > NORMAL_PRIORITY and self.may_send_directly
 
     def add(self, call: PendingCall) -> None:
-        """Insert a call by its age, so that one that an instance has released regains its position."""
+        """Insert a call by its age, so that one that an instance has returned regains its position."""
         call.line = self
         insort(self.calls, call, key=_get_sequence)
         if not call.is_queued:
             insort(self.overflow, call, key=_get_sequence)
 
     def would_lose_position(self, call: PendingCall) -> bool:
-        """Return whether a released call would be behind newer ones in the queue, and can await an offer instead."""
+        """Return whether a returned call would be behind newer ones in the queue, and can await an offer instead."""
         has_newer_copies = _count_newer(self.calls, call) > _count_newer(self.overflow, call)
         return has_newer_copies and self.may_send_directly and bool(self.targets)
 

@@ -108,7 +108,7 @@ class Capture:
             return "waiting for the capture table"
         return ""
 
-    def release(self) -> None:
+    def stop_capturing(self) -> None:
         """Stop capturing new connections."""
         self._redirects.close()
 
@@ -193,7 +193,7 @@ class Capture:
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self._redirects.on_snapshot(snapshot)
-        self._requests.reachability.forget_released(snapshot)
+        self._requests.reachability.forget_deleted(snapshot)
         for client, endpoint in self._passthrough_connections.items():
             self._end_if_forbidden(client, endpoint)
 

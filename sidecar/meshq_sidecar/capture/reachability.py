@@ -109,7 +109,7 @@ class Reachability:
         self._refused.add(endpoint)
         self._connected_at.pop(endpoint, None)
 
-    def forget_released(self, snapshot: Snapshot) -> None:
+    def forget_deleted(self, snapshot: Snapshot) -> None:
         """Drop the results for deleted Services, whose addresses Kubernetes reuses."""
         ports = snapshot.captured_ports
         self._connected_at = {endpoint: at for endpoint, at in self._connected_at.items() if endpoint in ports}

@@ -1,8 +1,8 @@
 """Keeps the rules' destinations in line with the capture tables, and detects the connections that escape them.
 
 The *rules* are the pod's nftables rules, which redirect a set of destinations to the sidecar (see `rules`). The
-*capture tables* in the registry snapshot list the Service ports that belong in that set. A destination is *released* if
-no table lists it any more. If the node has the eBPF programs (see `ebpf`), they get the same destinations.
+*capture tables* in the registry snapshot list the Service ports that belong in that set. A destination is no longer
+captured if no table lists it. If the node has the eBPF programs (see `ebpf`), they get the same destinations.
 
 A connection escapes if it was opened before its destination was added, or if the cluster's load balancer rewrites the
 destination before the rules see it. `problem` reports both.

@@ -73,7 +73,7 @@ MIN_BACKOFF_SECONDS = 0.05
 """The first delay of the exponential backoff between store requests."""
 MAX_BACKOFF_SECONDS = 1.0
 MAX_UNCONFIRMED_LEASES = 1000
-"""Maximum number of unconfirmed leases (see `_track_unconfirmed_lease`) that are tracked for later release.
+"""Maximum number of unconfirmed leases (see `_track_unconfirmed_lease`) that are tracked, to be released later.
 
 Leases beyond this number are not released, and remain until they expire.
 """
@@ -173,7 +173,7 @@ class IdempotencyGuard:
         self._active_leases: set[LeaseToken] = set()
         self._is_renewing_leases = False
         self._unconfirmed_leases: dict[LeaseToken, float] = {}
-        """The leases that await a precautionary release, each with its expiry in monotonic seconds."""
+        """The leases that are to be released as a precaution, each with its expiry in monotonic seconds."""
         self._watched_leases: dict[IdempotencyKey, _WatchedLease] = {}
         """Kept across deliveries, because a busy instance requeues a waiting message before the lease becomes stale."""
         self.unwritten: dict[LeaseToken, KeyWrite] = {}

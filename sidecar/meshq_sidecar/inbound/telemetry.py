@@ -18,9 +18,9 @@ from meshq.core.delivery.decisions import (
     DropRequest,
     DurableDecision,
     Forward,
-    Release,
     Requeue,
     RetryAfterDelay,
+    ReturnCall,
     SendToDeadLetters,
 )
 from meshq.core.diagnostics.journal import get_sent_ms
@@ -28,7 +28,7 @@ from meshq.core.errors import Problem
 from meshq.core.grpc import GRPC, find_status
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import PEER_CONNECTION_QUEUE
 from meshq.core.registry.request_stats import InboundKey, RequestStats, add_sample
@@ -258,8 +258,8 @@ def _is_excused(record: AttemptRecord) -> bool:
     decision = record.decision
     if record.upload is not None and record.upload.error:
         return True
-    if isinstance(decision, Release):
-        return decision.reason is not ReleaseReason.RETRY
+    if isinstance(decision, ReturnCall):
+        return decision.reason is not ReturnReason.RETRY
     if isinstance(decision, RetryAfterDelay):
         repeats_same_attempt = decision.request is record.request
         return record.outcome is None or repeats_same_attempt

@@ -170,7 +170,7 @@ class PeerBroker:
         return session
 
     async def close(self) -> None:
-        """Read the connections to their end first, so that the calls in transit are released through the broker."""
+        """Read the connections to their end first, so that the calls in transit are returned through the broker."""
         self.on_snapshot(EMPTY_SNAPSHOT)
         await run_with_timeout(self._tasks.join(), CLOSE_TIMEOUT_SECONDS)
         await self._tasks.close()

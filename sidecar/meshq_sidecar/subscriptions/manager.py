@@ -220,7 +220,7 @@ class SubscriptionManager:
             for stats in await self.broker.stats(queues):
                 self.consumers.add(build_queue_source(subscription, self.identity, stats.queue))
 
-    def release_orphan(self, subscription: Subscription) -> None:
+    def stop_consuming_orphan(self, subscription: Subscription) -> None:
         """Stop the consumers that `consume_orphan` started, except on queues that an active subscription uses."""
         for queue in declarations.get_queues(self.service_record, subscription.to_declaration(self.major)):
             if not self._is_consumed(queue):

@@ -109,7 +109,7 @@ class OrphanCleaner:
         if not (manager.list_records() or manager.service_record.subscriptions or self._draining_orphans):
             return  # the snapshot shows that the registry has no record either
         records = await self._sync_records()
-        await self._release_drained_orphans({record.record_key: record for record in records})
+        await self._stop_drained_orphans({record.record_key: record for record in records})
         if not self.is_ready():
             return
         orphans = [record for record in records if record.is_orphaned]
@@ -143,12 +143,12 @@ class OrphanCleaner:
         is_stable = 1000 * (self.clock.monotonic() - self._last_change_at) >= ORPHANED_AFTER_MS
         return is_stable and any(record.is_dispatched_by_event for record in self.subscription_manager.list_records())
 
-    async def _release_drained_orphans(self, records: Mapping[str, SubscriptionRecord]) -> None:
+    async def _stop_drained_orphans(self, records: Mapping[str, SubscriptionRecord]) -> None:
         """Stop consuming orphaned subscriptions that are empty or declared again. `sweep` later deletes empty ones."""
         for record_key, (record, started_at) in list(self._draining_orphans.items()):
             if await self._is_drain_over(record, records.get(record_key), started_at):
                 del self._draining_orphans[record_key]
-                self.subscription_manager.release_orphan(record.subscription)
+                self.subscription_manager.stop_consuming_orphan(record.subscription)
 
     async def _is_drain_over(
         self, record: SubscriptionRecord, latest_record: SubscriptionRecord | None, started_at: float

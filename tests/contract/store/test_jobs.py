@@ -21,10 +21,10 @@ def accepted(created_ms: int = 1, **fields: Any) -> Accept:
 
 
 def held(state: JobState = JobState.QUEUED, instance: str = "a", created_ms: int = 1, **fields: Any) -> Report:
-    return released(state, instance, created_ms, lease_until_ms=LEASE_MS, **fields)
+    return reported(state, instance, created_ms, lease_until_ms=LEASE_MS, **fields)
 
 
-def released(state: JobState, instance: str = "a", created_ms: int = 1, **fields: Any) -> Report:
+def reported(state: JobState, instance: str = "a", created_ms: int = 1, **fields: Any) -> Report:
     return Report(state=state, overrides_lease=True, instance=instance, created_ms=created_ms, **fields)
 
 
@@ -43,7 +43,7 @@ async def test_cancellation_covers_a_resubmission_from_just_before_the_failure(s
     store = await stores.connect()
     start = held(JobState.RUNNING, submission="a")
     resubmission = accepted(created_ms=4900, submission="b")
-    failure = released(JobState.FAILED, submission="a", finished_ms=5000)
+    failure = reported(JobState.FAILED, submission="a", finished_ms=5000)
 
     record = await apply(store, "j1", start, resubmission, CANCEL, failure)
 
@@ -52,7 +52,7 @@ async def test_cancellation_covers_a_resubmission_from_just_before_the_failure(s
 
 
 async def test_failure_during_an_outage_replaces_a_cancellation_that_was_written_first(stores: StoreBackend) -> None:
-    record = await apply(await stores.connect(), "j1", accepted(), CANCEL, released(JobState.FAILED, attempt=1))
+    record = await apply(await stores.connect(), "j1", accepted(), CANCEL, reported(JobState.FAILED, attempt=1))
 
     assert record is not None
     assert record.state == JobState.FAILED
@@ -94,7 +94,7 @@ async def test_cancellation_of_held_job_is_reported_to_its_instance_and_prevents
     await apply(store, "j1", held(JobState.RUNNING), CANCEL)
     reported = await store.update_jobs("ocr", "front", {"j1": Read(), "unknown": Read()})
     assert {job_id: record.state for job_id, record in reported.items()} == {"j1": JobState.RUNNING}
-    record = await apply(store, "j1", released(JobState.RETRYING), held(instance="b"))
+    record = await apply(store, "j1", reported(JobState.RETRYING), held(instance="b"))
     assert record
     assert record.state == JobState.CANCELLED
     assert record.finished_ms
@@ -102,22 +102,22 @@ async def test_cancellation_of_held_job_is_reported_to_its_instance_and_prevents
 
 async def test_success_is_final_but_a_failed_job_can_be_replayed(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await apply(store, "good", released(JobState.SUCCEEDED), CANCEL, held(JobState.RUNNING, "b"))
-    await apply(store, "bad", released(JobState.FAILED), CANCEL, held(JobState.RUNNING, "b"))
+    await apply(store, "good", reported(JobState.SUCCEEDED), CANCEL, held(JobState.RUNNING, "b"))
+    await apply(store, "bad", reported(JobState.FAILED), CANCEL, held(JobState.RUNNING, "b"))
     assert await find(store, states={JobState.SUCCEEDED}) == ["good"]
     assert await find(store, states={JobState.RUNNING}) == ["bad"]
 
 
 async def test_report_without_an_attempt_keeps_what_the_last_attempt_recorded(stores: StoreBackend) -> None:
-    retry = released(JobState.RETRYING, version="1.4.2", attempt=2, status=500)
-    record = await apply(await stores.connect(), "j1", retry, released(JobState.CANCELLED, instance=""))
+    retry = reported(JobState.RETRYING, version="1.4.2", attempt=2, status=500)
+    record = await apply(await stores.connect(), "j1", retry, reported(JobState.CANCELLED, instance=""))
     assert record
     assert (record.state, record.version, record.attempt, record.status) == (JobState.CANCELLED, "1.4.2", 2, 500)
 
 
-async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
+async def test_late_report_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
     record = await apply(
-        await stores.connect(), "j1", held(), held(instance="b", acquired_ms=2), released(JobState.QUEUED)
+        await stores.connect(), "j1", held(), held(instance="b", acquired_ms=2), reported(JobState.QUEUED)
     )
     assert record
     assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)
@@ -139,8 +139,8 @@ async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreB
     updates = {
         "later": accepted(1, due_ms=NOW_MS + 1, labels=",order=7,tenant=Café,"),
         "due": accepted(2, due_ms=NOW_MS, labels=",order=77,tenant=Café,"),
-        "lost": released(JobState.RUNNING, created_ms=3, lease_until_ms=NOW_MS - 1),
-        "done": released(JobState.SUCCEEDED, created_ms=5, path="/running/,order=7,"),
+        "lost": reported(JobState.RUNNING, created_ms=3, lease_until_ms=NOW_MS - 1),
+        "done": reported(JobState.SUCCEEDED, created_ms=5, path="/running/,order=7,"),
     }
     await store.update_jobs("ocr", "front", updates)
     await store.update_jobs("mail", "front", {"sending": held(JobState.RUNNING, created_ms=4)})
@@ -182,7 +182,7 @@ async def test_full_history_evicts_oldest_finished_jobs_and_keeps_cancellations(
     await apply(store, "cancelled", accepted(1), CANCEL)
     await apply(store, "waiting", accepted(2))
     for n in range(3, 7):
-        await apply(store, f"j{n}", released(JobState.SUCCEEDED, created_ms=n))
+        await apply(store, f"j{n}", reported(JobState.SUCCEEDED, created_ms=n))
     assert await find(store) == ["j6", "j5", "waiting"]
     assert (await store.list_jobs(JobQuery(), NOW_MS)).gaps == HistoryGaps(evicted_ms=4)
     for unaffected in (JobQuery(limit=2), JobQuery(since_ms=5), JobQuery(states=frozenset([JobState.QUEUED]))):
@@ -215,7 +215,7 @@ async def test_lost_updates_are_reported_as_a_gap(stores: StoreBackend) -> None:
 async def test_finished_job_expires_before_unfinished_one(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(finished_job_ttl=SHORT_TTL_SECONDS)
     store = await stores.connect()
-    await store.update_jobs("ocr", "front", {"done": released(JobState.SUCCEEDED), "waiting": accepted()})
+    await store.update_jobs("ocr", "front", {"done": reported(JobState.SUCCEEDED), "waiting": accepted()})
     await stores.advance(SHORT_TTL_SECONDS * 2)
     assert await find(store) == ["waiting"]
 
@@ -224,7 +224,7 @@ async def test_late_update_does_not_keep_an_evicted_job_beyond_the_limit(stores:
     stores.retention = SMALL_HISTORY
     store = await stores.connect()
     ids = [f"j{n}" for n in range(1, 9)]
-    for update in (accepted(), CANCEL, released(JobState.CANCELLED)):
+    for update in (accepted(), CANCEL, reported(JobState.CANCELLED)):
         await store.update_jobs("ocr", "front", dict.fromkeys(ids, update))
     await stores.advance(SHORT_TTL_SECONDS * 2)
     assert len([job_id for job_id in ids if await store.get_job("ocr", "front", job_id)]) == 3
@@ -242,7 +242,7 @@ async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBac
     store = await stores.connect()
     await store.update_jobs("mail", "front", {f"m{number}": accepted() for number in range(1001)})  # two scan pages
     await apply(store, "due", accepted(due_ms=5, path="/,order=7,"))
-    await apply(store, "failed", accepted(9, labels=",order=7,"), released(JobState.FAILED, created_ms=9))
+    await apply(store, "failed", accepted(9, labels=",order=7,"), reported(JobState.FAILED, created_ms=9))
 
     for query, counts in (
         (JobQuery(), {"queued": 1002, "failed": 1}),

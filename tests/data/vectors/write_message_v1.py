@@ -243,7 +243,7 @@ LENIENT: dict[str, bytes] = {
     "error reply: unknown code": _error_reply(c="oops", t="why", r=True),
     "dead letter: only required keys": _dead_letter(),
     "dead letter: explicit defaults": _dead_letter(s=None, e=b"", n=0),
-    "frames: unknown release reason": record(_END_HEADER | {"k": "release", "reason": "new"}),
+    "frames: unknown return reason": record(_END_HEADER | {"k": "release", "reason": "new"}),
 }
 """Valid records that were not written by meshq's encoder."""
 

@@ -49,9 +49,9 @@ class Forger:
         """Ask the caller for permission to start the call."""
         await self._send_to_caller(self._build_frames(await self._get_inbox(), [frames.Claim], from_caller=False))
 
-    async def release(self) -> None:
+    async def return_call(self) -> None:
         """Report to the caller that the instance has not started the call."""
-        await self._send_to_caller(self._build_frames(await self._get_inbox(), [frames.Release], from_caller=False))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), [frames.Return], from_caller=False))
 
     async def redirect(self, reply_to: str) -> None:
         """Ask the instance for the response, as a caller does that has reconnected and has a new address."""

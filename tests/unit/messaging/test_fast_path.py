@@ -318,7 +318,7 @@ async def test_post_that_never_arrived_is_resent_and_its_late_original_is_droppe
     assert len(orders.app.requests) == 1
 
 
-async def test_lost_release_is_repeated(harness: Harness) -> None:
+async def test_lost_return_frame_is_repeated(harness: Harness) -> None:
     shop, (orders,) = await start_mesh(harness)
     harness.faults.outage("registry", shop)
     await orders.api("POST /v1/self/pause")

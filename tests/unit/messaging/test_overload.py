@@ -363,7 +363,7 @@ async def test_backlog_waits_at_the_callers_while_the_called_sidecar_is_out_of_c
     orders.app.respond_with()
     callers = [await harness.start_client("shop") for _ in range(4)]
 
-    async def release_backlog(calls_per_caller: int) -> "list[asyncio.Task[Response]]":
+    async def unblock_backlog(calls_per_caller: int) -> "list[asyncio.Task[Response]]":
         await orders.api("POST /v1/self/pause")
         await harness.sync()
         calls = [call for shop in callers for call in call_in_order(shop, calls_per_caller)]
@@ -371,8 +371,8 @@ async def test_backlog_waits_at_the_callers_while_the_called_sidecar_is_out_of_c
         await orders.api("POST /v1/self/resume")
         return calls
 
-    await asyncio.gather(*await release_backlog(calls_per_caller=10))  # reveals the lack of CPU
-    calls = await release_backlog(calls_per_caller=25)
+    await asyncio.gather(*await unblock_backlog(calls_per_caller=10))  # reveals the lack of CPU
+    calls = await unblock_backlog(calls_per_caller=25)
 
     while not all(call.done() for call in calls):
         started_count = len(orders.app.requests)
@@ -381,7 +381,7 @@ async def test_backlog_waits_at_the_callers_while_the_called_sidecar_is_out_of_c
     assert {call.result().status for call in calls} == {200}
 
 
-async def test_released_call_does_not_go_to_the_end_of_the_backlog(harness: Harness) -> None:
+async def test_returned_call_does_not_go_to_the_end_of_the_backlog(harness: Harness) -> None:
     orders = await start_orders(harness)
     shop = await harness.start_client("shop")
     await shop.call("orders")  # the caller now tries to send two calls directly

@@ -36,7 +36,7 @@ async def test_caller_ignores_all_records_from_another_service(harness: Harness,
         shop.broker.published.clear()
         for user, service in (("mallory", "orders"), ("", "orders"), ("mallory", "mallory"), ("shop", "orders")):
             forger = Forger(user, request.id, shop, orders, service)
-            for forge in (forger.release, forger.claim, forger.stream, forger.respond):
+            for forge in (forger.return_call, forger.claim, forger.stream, forger.respond):
                 await forge()
         assert shop.broker.published == []
 
@@ -49,7 +49,7 @@ async def test_caller_ignores_all_records_from_another_service(harness: Harness,
 
 
 @both_paths
-async def test_instance_cannot_release_or_write_to_the_call_of_another_instance(
+async def test_instance_cannot_return_or_write_to_the_call_of_another_instance(
     harness: Harness, fast_path: bool
 ) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path)
@@ -58,7 +58,7 @@ async def test_instance_cannot_release_or_write_to_the_call_of_another_instance(
     other = await harness.start("orders")
     forger = Forger("orders", request.id, shop, other)
 
-    await forger.release()
+    await forger.return_call()
     await asyncio.sleep(1)
     await start_stream(request)
     await forger.stream()

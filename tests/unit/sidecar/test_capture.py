@@ -245,7 +245,9 @@ async def test_cluster_must_be_known_to_capture_in_a_mesh_of_two(
     await harness.until(lambda: shop.captured)
 
 
-async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopping_sidecar_no_longer_captures_its_destinations(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.web.terminate()
     assert not shop.captured

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 
-from meshq.core.delivery.decisions import CancelRequest, Release
+from meshq.core.delivery.decisions import CancelRequest, ReturnCall
 from meshq.core.streams import BodyStream
 from meshq_sidecar.inbound.admission.call_line import Place
 from meshq_sidecar.inbound.delivery_handle import DeliveryHandle
@@ -21,8 +21,8 @@ class InboundCall:
     """Whether the running call outlasts its caller, so that a retry with its idempotency key gets the response."""
     started_at: float | None = None
     """When the app received the call, in monotonic seconds."""
-    interruption: CancelRequest | Release | None = None
-    """Set if the call must end early: it is dropped (`CancelRequest`) or returned to its caller (`Release`)."""
+    interruption: CancelRequest | ReturnCall | None = None
+    """Set if the call must end early: it is dropped (`CancelRequest`) or returned to its caller (`ReturnCall`)."""
     cancelled_at: float | None = None
     """When the caller stopped waiting, on the event loop's clock."""
     task: "asyncio.Task[object] | None" = None
@@ -46,7 +46,7 @@ class InboundCall:
         if not self.outlives_caller:
             self.handle.abort()
 
-    def interrupt(self, decision: CancelRequest | Release) -> None:
+    def interrupt(self, decision: CancelRequest | ReturnCall) -> None:
         """End the call with `decision`, unless the app has received it."""
         if self.started_at is None and self.interruption is None:
             self.interruption = decision

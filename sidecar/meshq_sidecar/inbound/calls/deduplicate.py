@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.decisions import Release
+from meshq.core.delivery.decisions import ReturnCall
 from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, RequestFailure, get_header
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.interfaces import StoreFullError, StoreUnavailableError
@@ -72,7 +72,7 @@ class DeduplicateCalls:
             self._context.metrics.count("store_unavailable")
             message.call.place.leave()
             await asyncio.sleep(STORE_RETRY_SECONDS)
-            return Attempt(request, Release(ReleaseReason.NO_STORE))
+            return Attempt(request, ReturnCall(ReturnReason.NO_STORE))
         if isinstance(result, Problem):
             raise ProblemError(result)
         if isinstance(result, StoredResponse):

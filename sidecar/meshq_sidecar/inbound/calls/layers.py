@@ -6,8 +6,8 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 - The *outcome* (`Attempt.outcome`) is what came back from the app: a response or a transport failure.
 - An *interruption* (`InboundCall.interruption`) comes from outside the layers: the caller has cancelled the call, or
   this instance has stopped taking calls. If the call has not started, its task is cancelled too.
-- The *decision* (`Attempt.decision`) is what `CallReceiver` must do: reply, drop the call, or release it, which returns
-  it to its caller for another instance. `NOT_READY` is such a release.
+- The *decision* (`Attempt.decision`) is what `CallReceiver` must do: reply, drop the call, or return it to its caller
+  for another instance. `NOT_READY` is such a return.
 
 A call arrives with a *place*: either a slot (one of the app's concurrent requests) or a position in the line for a
 slot.
@@ -260,12 +260,12 @@ class IsolatePoisonRequests:
                 for candidate in turn:
                     resolve_future(candidate.block_reason, result="")
             if not self._context.admission.call_line.room:
-                self._release_waiting_candidates(now)
+                self._return_waiting_candidates(now)
             self._turn_ended.clear()
             await wait_for_event(self._turn_ended, CANDIDATE_POLL_SECONDS)
         self._is_scheduling = False
 
-    def _release_waiting_candidates(self, now: float) -> None:
+    def _return_waiting_candidates(self, now: float) -> None:
         """Return candidates to their callers like other calls that find no slot, so that they do not expire here."""
         for candidate in self._waiting_candidates:
             if now - candidate.arrived_at >= MAX_WAIT_SECONDS and not candidate.block_reason.done():

@@ -10,7 +10,7 @@ The caller's sidecar tracks each call, and *appoints* one instance at a time to 
 - From that queue, but *without a caller* that tracks it: a mirrored call, or a call from an external AMQP client.
 
 Each call takes a *place* in the line for the app (`CallLine`). `serve` then passes it to the app and returns a
-decision: reply, drop the call, or *release* it, which returns it to the caller for another appointment.
+decision: reply, drop the call, or *return* it to the caller for another appointment.
 """
 
 import logging
@@ -27,7 +27,7 @@ from meshq.core.delivery.decisions import (
     CallDecision,
     CancelRequest,
     DropRequest,
-    Release,
+    ReturnCall,
     SendToDeadLetters,
     is_expired,
     is_safe_to_retry,
@@ -37,7 +37,7 @@ from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers
 from meshq.core.protocol import frames, topology
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.protocol.message import ErrorReply, Record, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode
 from meshq.core.protocol.wire import DecodeError
@@ -149,7 +149,7 @@ class CallReceiver:
 
     def _record_queued_outcome(self, call: InboundCall, decision: CallDecision) -> None:
         self._overload.record_outcome(call, self._messages[call], decision, was_queued=True)
-        if isinstance(decision, Release):
+        if isinstance(decision, ReturnCall):
             self._context.counters.record_requeue(self._messages[call].source.topic)
 
     def _forget(self, call: InboundCall) -> None:
@@ -199,13 +199,13 @@ class CallReceiver:
             needs_stream = isinstance(decision, HttpResponse) and self._needs_stream(call, decision)
             if needs_stream or hold.stream is not None:
                 await self._stream(call, hold, decision, served_by)
-            elif isinstance(decision, Release):
-                self.holder.release(hold, decision.reason, decision.crash_count)
+            elif isinstance(decision, ReturnCall):
+                self.holder.return_call(hold, decision.reason, decision.crash_count)
             elif isinstance(decision, (HttpResponse, Problem)):
                 message = self._messages[call]
                 self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.handle)
             elif not isinstance(decision, CancelRequest):  # it has expired, which its caller may not know yet
-                self.holder.release(hold, ReleaseReason.LOST)
+                self.holder.return_call(hold, ReturnReason.LOST)
             return decision
         finally:
             self.holder.end(hold)
@@ -242,7 +242,7 @@ class CallReceiver:
         served_by = ""
         if not message.handle.delivery.redelivered or is_safe_to_retry(message.request):
             decision, served_by = self._count_decision(await self._run_layers(message))
-        if isinstance(decision, Release):
+        if isinstance(decision, ReturnCall):
             if self._try_republish(message, decision):
                 return
             decision = _NOT_REQUEUED
@@ -255,11 +255,11 @@ class CallReceiver:
             await self._dead_letter(message, decision)
 
     def _count_decision(self, attempt: Attempt) -> tuple[CallDecision, str]:
-        """Count a released or dropped call in the metrics. Return the attempt's `decision` and `served_by`."""
+        """Count a returned or dropped call in the metrics. Return the attempt's `decision` and `served_by`."""
         decision = attempt.decision
         if not isinstance(decision, HttpResponse):
-            assert isinstance(decision, Problem | Release | DropRequest)
-            if isinstance(decision, Release):
+            assert isinstance(decision, Problem | ReturnCall | DropRequest)
+            if isinstance(decision, ReturnCall):
                 self._metrics.count(f"requeued:{decision.reason.value}")
             elif isinstance(decision, DropRequest):
                 self._metrics.count("call_cancelled" if isinstance(decision, CancelRequest) else "expired")
@@ -321,7 +321,7 @@ class CallReceiver:
             was_queued = self.holder.end_claim(origin, request.id)
             place = self._find_place(message, was_queued=was_queued) if can_accept else None
             if place is None:
-                self.holder.release(hold, ReleaseReason.NOT_READY)
+                self.holder.return_call(hold, ReturnReason.NOT_READY)
                 if was_queued:
                     self._context.counters.record_requeue(source.topic)
                 if was_queued and self._line.is_open:  # it lacks memory, and its next placeholder would come at once
@@ -411,7 +411,7 @@ class CallReceiver:
         else:
             delivery.requeue()
 
-    def _try_republish(self, message: Message, release: Release) -> bool:
+    def _try_republish(self, message: Message, decision: ReturnCall) -> bool:
         """Put a call that has no caller at the end of its queue. Return False if the broker accepts no messages."""
         request = message.request
         delivery = message.handle.delivery
@@ -421,11 +421,11 @@ class CallReceiver:
         copy = replace(
             request.republished_by(self._context.broker.user, message.sender.verified_name),
             remaining_ms=remaining_ms,
-            crash_count=max(request.crash_count, release.crash_count),
+            crash_count=max(request.crash_count, decision.crash_count),
         )
-        if release.reason is ReleaseReason.RETRY:
+        if decision.reason is ReturnReason.RETRY:
             copy = replace(copy, attempt=request.attempt + 1)
-        elif release.reason is ReleaseReason.SELECTOR:
+        elif decision.reason is ReturnReason.SELECTOR:
             copy = replace(copy, selector_misses=request.selector_misses + 1)
         destination = topology.call_destination(message.source.topic)
         self._context.counters.record_requeue(message.source.topic)

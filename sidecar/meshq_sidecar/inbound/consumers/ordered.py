@@ -35,17 +35,17 @@ REBALANCE_INTERVAL_SECONDS = 10.0
 class _State(Enum):
     """The state of an `OrderedConsumer`.
 
-    RELEASED     -> CONSUMING     admission allows it, and the consumer is not yielding
+    UNSUBSCRIBED -> CONSUMING     admission allows it, and the consumer is not yielding
     any state    -> HANDING_OVER  that no longer holds, or a message has waited too long
-    HANDING_OVER -> RELEASED      no message is active
-    HANDING_OVER -> CONSUMING     the reason has gone, and a slow message would delay the release
+    HANDING_OVER -> UNSUBSCRIBED  no message is active
+    HANDING_OVER -> CONSUMING     the reason has gone, and a slow message would delay the handover
     CONSUMING    -> REFETCHING    a message does not fit into memory
-    REFETCHING   -> RELEASED      it would fit
+    REFETCHING   -> UNSUBSCRIBED  it would fit
     """
 
-    RELEASED = auto()  # not subscribed, but free to subscribe
+    UNSUBSCRIBED = auto()  # not subscribed, but free to subscribe
     CONSUMING = auto()
-    HANDING_OVER = auto()  # no message starts, and the queue is released once none is active
+    HANDING_OVER = auto()  # no message starts, and the queue is given up once none is active
     REFETCHING = auto()  # not subscribed, until there is memory for a message that has not fitted
 
 
@@ -54,7 +54,7 @@ class OrderedConsumer(QueueConsumer):
 
     def __init__(self, context: InboundContext, settled: SettledMessages, source: QueueSource) -> None:
         super().__init__(context, settled, source)
-        self._state = _State.RELEASED
+        self._state = _State.UNSUBSCRIBED
         self._is_partition = is_partition_queue(source.queue)
         """False for a subscription to external messages, which has only one queue."""
         self._key_locks = KeyLocks()
@@ -78,7 +78,7 @@ class OrderedConsumer(QueueConsumer):
             self._call_off_handover()
         if self._state is _State.HANDING_OVER:
             self._continue_handover()
-        if self._state is _State.RELEASED and not must_stop:
+        if self._state is _State.UNSUBSCRIBED and not must_stop:
             self._state = _State.CONSUMING
             self._subscribe(limit if self.source.has_fixed_prefetch else min(limit, self._memory.max_prefetch))
         self._rebalance()
@@ -124,13 +124,13 @@ class OrderedConsumer(QueueConsumer):
     # --- handovers ----------------------------------------------------------------------------------------------------
 
     def _continue_handover(self) -> None:
-        """Release the queue, unless a message is active: another instance would start later ones with its key."""
+        """Give up the queue, unless a message is active: another instance would start later ones with its key."""
         waiting = self.list_waiting()
         if len(waiting) < len(self._held):
             for message in waiting:
                 self._cancel_task(message)
             return
-        self._state = _State.RELEASED
+        self._state = _State.UNSUBSCRIBED
         self._unsubscribe()
         for message in waiting:  # only requeueing all of them keeps their order
             self._requeue(message)
@@ -175,12 +175,12 @@ class OrderedConsumer(QueueConsumer):
 
     async def _yield_partition(self) -> None:
         """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""
-        if await self._wait_for_release():
+        if await self._wait_for_handover():
             await asyncio.sleep(YIELD_SECONDS)
         self._rebalance_at = self._context.clock.monotonic() + REBALANCE_INTERVAL_SECONDS
         self._set_yielding(is_yielding=False)
 
-    async def _wait_for_release(self) -> bool:
+    async def _wait_for_handover(self) -> bool:
         """Return True when the handover has ended, or False if it is no longer worth waiting for."""
         while self._state is _State.HANDING_OVER:
             await asyncio.sleep(YIELD_SECONDS)
@@ -197,7 +197,7 @@ class OrderedConsumer(QueueConsumer):
             return True
         # The earlier messages still run. Once they are settled, the broker requeues this one and all later ones.
         self._unsubscribe()
-        if self._state is _State.CONSUMING:  # a handover releases the queue anyway
+        if self._state is _State.CONSUMING:  # a handover gives up the queue anyway
             self._state = _State.REFETCHING
             self._refetch_tasks.start(self._refetch(len(delivery.body)), "fetch large ordered messages again")
         return False
@@ -215,5 +215,5 @@ class OrderedConsumer(QueueConsumer):
         while self._state is _State.REFETCHING:
             await asyncio.sleep(REFETCH_INTERVAL_SECONDS)
             if self._state is _State.REFETCHING and self._memory.has_queue_capacity(body_bytes):
-                self._state = _State.RELEASED
+                self._state = _State.UNSUBSCRIBED
                 self.reconcile()

@@ -213,7 +213,7 @@ class JobDispatcher:
         max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
-            self._release_unserved_jobs()
+            self._return_unserved_jobs()
             remaining = iter(self.lanes.list_jobs())
             while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
                 with suppress(StoreUnavailableError):
@@ -223,7 +223,7 @@ class JobDispatcher:
                         self._queue.move(job, Move(self._source.queue))
                 await asyncio.sleep(len(jobs) / REWRITES_PER_SECOND)
 
-    def _release_unserved_jobs(self) -> None:
+    def _return_unserved_jobs(self) -> None:
         """Return one job to each work queue that has lost its instances, so that any autoscaler starts one.
 
         While another major version is ready, all the others follow, because it may be taking over.

@@ -156,7 +156,7 @@ class JobTracker:
         finally:
             del self._jobs[message.handle]
             if job.lease_report is not None:
-                self._release(job, replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
+                self._release_lease(job, replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
 
     async def record_outcome(self, message: Message) -> None:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
@@ -171,7 +171,7 @@ class JobTracker:
                 if is_written:
                     unwritten = None
         finally:
-            self._release(job, unwritten)  # after an outage or at shutdown, it is written in the background
+            self._release_lease(job, unwritten)  # after an outage or at shutdown, it is written in the background
 
     async def watch(self, inner: Serve, message: Message) -> Attempt:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""
@@ -273,7 +273,7 @@ class JobTracker:
             if self._writer.get(self._service, caller, request.id) is None:
                 self._withdraw_acquire(job, running)
             else:  # the command was not sent, and the queued report of an earlier attempt must stay
-                self._release(job, report=None)
+                self._release_lease(job, report=None)
             raise StoreUnavailableError("the job's record is unreadable")
         if records is None:  # the start is reported in the background
             self._report(job, running)
@@ -285,7 +285,7 @@ class JobTracker:
         is_granted = record.holder == self._holder_id and record.lease_until_ms and not record.cancelled_by
         if is_granted:
             return await self._continue_from_record(inner, message, job, running, record)
-        self._release(job, report=None)
+        self._release_lease(job, report=None)
         refusal = self._react_to_record(job, request, record)
         if refusal is None:  # the other lease has expired since
             refusal = RetryAfterDelay(request, delay_seconds=1)
@@ -296,7 +296,9 @@ class JobTracker:
         message = job.message
         # After a redelivery, only the record may know the attempt number.
         last_attempt = None if message.handle.delivery.redelivered else message.request.attempt - 1
-        self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt))
+        self._release_lease(
+            job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt)
+        )
 
     async def _continue_from_record(
         self, inner: Serve, message: Message, job: TrackedJob, running: Report, record: JobRecord
@@ -516,15 +518,17 @@ class JobTracker:
                 released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable.deferrals)
                 due_ms = now_ms + delay_seconds * 1000
                 cause = _describe_cause(attempt.outcome)
-                self._release(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
+                self._release_lease(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
             case _:
-                self._release(job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome)))
+                self._release_lease(
+                    job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome))
+                )
 
     def _report(self, job: TrackedJob, report: Report) -> None:
         job.lease_report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
-    def _release(self, job: TrackedJob, report: Report | None) -> None:
+    def _release_lease(self, job: TrackedJob, report: Report | None) -> None:
         """Forget this message's lease, and write `report`, if there is one, in the background."""
         if report is not None:
             self._report(job, report)
@@ -590,7 +594,7 @@ class JobTracker:
             if job.lease_report is not None and self._context.app_client.is_cancelled(request.id):
                 # The job keeps its slot until the app stops, but its outcome is already certain.
                 self._report_attempt(job, Attempt(request, CancelRequest()))
-                self._release(job, job.final_report)
+                self._release_lease(job, job.final_report)
         elif job.task is not None and not job.task.cancelling():
             handle.activate()
             job.is_interrupted = job.task.cancel()

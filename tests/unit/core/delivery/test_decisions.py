@@ -13,9 +13,9 @@ from meshq.core.delivery.decisions import (
     RESULT_LIMITS_HINT,
     Completion,
     DropRequest,
-    Release,
     Requeue,
     RetryAfterDelay,
+    ReturnCall,
     SendToDeadLetters,
     StartAttempt,
     decide_after_call,
@@ -30,7 +30,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure
 from meshq.core.names import parse_version
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.frames import ReturnReason
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, DurableOptions, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
@@ -58,9 +58,9 @@ def test_app_response_is_passed_to_caller_for_any_status(status: int, request_: 
 
 
 @pytest.mark.parametrize("request_", [GET, POST, KEYED, replace(GET, attempt=5)])
-def test_refused_connection_releases_call_without_counting_an_attempt(request_: Request) -> None:
-    assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == Release(
-        ReleaseReason.NOT_READY
+def test_refused_connection_returns_call_without_counting_an_attempt(request_: Request) -> None:
+    assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == ReturnCall(
+        ReturnReason.NOT_READY
     )
 
 
@@ -69,7 +69,7 @@ def test_refused_connection_releases_call_without_counting_an_attempt(request_: 
 def test_idempotent_call_with_unknown_outcome_is_retried_once(failure: FailureKind, request_: Request) -> None:
     """The attempt count may include resends by a disconnected caller, which do not count as crashes."""
     retry_decision = decide_after_call(replace(request_, attempt=3), RequestFailure(failure, "why"), 5)
-    assert retry_decision == Release(ReleaseReason.RETRY, crash_count=1)
+    assert retry_decision == ReturnCall(ReturnReason.RETRY, crash_count=1)
     assert isinstance(decide_after_call(replace(request_, crash_count=1), RequestFailure(failure, "why"), 5), Problem)
 
 
@@ -121,12 +121,12 @@ def test_expired_call_is_dropped(remaining_ms: int | None, over: bool) -> None:
         )
 
 
-def test_call_with_mismatched_version_selector_is_released_three_times_then_fails() -> None:
+def test_call_with_mismatched_version_selector_is_returned_three_times_then_fails() -> None:
     selector = parse_selector("^2.2")
     request = POST
     for misses in range(1, MAX_SELECTOR_MISSES + 1):
         decision = decide_before_call(request, selector, LOCAL_VERSION, 1000)
-        assert decision == Release(ReleaseReason.SELECTOR)
+        assert decision == ReturnCall(ReturnReason.SELECTOR)
         request = replace(request, selector_misses=misses)
     problem = decide_before_call(request, selector, LOCAL_VERSION, 1000)
     assert isinstance(problem, Problem)

@@ -291,7 +291,7 @@ async def test_draining_instance_keeps_partition_until_running_calls_are_settled
 
 
 @pytest.mark.parametrize("fails_before_pause", [True, False])
-async def test_pause_releases_the_ordered_partition_without_waiting_for_a_pending_retry(
+async def test_pause_gives_up_the_ordered_partition_without_waiting_for_a_pending_retry(
     harness: Harness, fails_before_pause: bool
 ) -> None:
     orders, checkout = await start(harness)

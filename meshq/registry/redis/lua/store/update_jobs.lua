@@ -480,7 +480,7 @@ return for_each_item(6, 7, function(key_offset, arg_offset)
         -- A cancellation must last until the message is delivered.
         local is_settled = is_finished and record[CANCELLED_BY] == ''
         redis.call('SET', key, value, 'PX', is_settled and finished_ttl or unfinished_ttl)
-        -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
+        -- An unleased job outside the index counts against no limit, so a backlog of retries could fill Redis.
         if stored and not (is_finished or was_finished) and record[LEASE_UNTIL_MS] == 0 and not has_room()
           and not call_shared('ZSCORE', unfinished_index, get_cursor(id, record)) then
           redis.call('PEXPIRE', key, evicted_ttl)
