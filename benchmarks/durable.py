@@ -37,7 +37,7 @@ WORK_QUEUE = topology.work_queue(TOPIC)
 SUBSCRIPTION_QUEUE = topology.subscription_queue(mesh.SERVICE, "bench", topic_name(EVENT, 1))
 RESULTS_QUEUE = topology.results_queue(mesh.CALLER)
 QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE)
-PEER_PACKAGES = ROOT / "build" / "peers"
+FRAMEWORK_PACKAGES = ROOT / "build" / "peers"
 
 CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
 EVENT_PATH = f"/v1/publish/{EVENT}"
@@ -115,22 +115,25 @@ def _publish_over_http(load: Sequence[str], bench: BenchEnvironment, settings: M
 # --- Celery and Dramatiq ----------------------------------------------------------------------------------------------
 
 
-def _run_peer(peer: str, action: str, bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
+def _run_framework(framework: str, action: str, bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
     env = (
-        f"PEER={peer}",
+        f"FRAMEWORK={framework}",
         f"BROKER_URL={_create_vhost(bench)}",
         f"REDIS_URL={bench.get_plain_redis_url(settings)}",
-        f"PYTHONPATH={PEER_PACKAGES}",
+        f"PYTHONPATH={FRAMEWORK_PACKAGES}",
     )
     amount = bench.count // JOB_BACKLOG_DIVISOR if action == "drain" else bench.seconds
-    sample = run_client(("env", *env, *python_command("benchmarks.job_peers", action, str(amount))), {})
+    sample = run_client(("env", *env, *python_command("benchmarks.job_frameworks", action, str(amount))), {})
     with _open_channel(_create_vhost(bench)) as channel:
-        channel.queue_delete(peer)
+        channel.queue_delete(framework)
     return sample
 
 
-def _build_peer_cases(action: str) -> dict[str, Case]:
-    return {peer: _build_case(peer.title(), partial(_run_peer, peer, action)) for peer in ("celery", "dramatiq")}
+def _build_framework_cases(action: str) -> dict[str, Case]:
+    return {
+        framework: _build_case(framework.title(), partial(_run_framework, framework, action))
+        for framework in ("celery", "dramatiq")
+    }
 
 
 # --- from submission to result ----------------------------------------------------------------------------------------
@@ -212,13 +215,13 @@ WORKLOADS = (
         {
             PIKA: _build_case("Plain pika", partial(_publish_with_pika, (WORK_QUEUE, f"--concurrency={CONCURRENCY}"))),
             MESH: _build_case("meshq", partial(_publish_over_http, CALL_LOAD)),
-            **_build_peer_cases("send"),
+            **_build_framework_cases("send"),
         },
     ),
     Workload(
         "result",
         "One job at a time, from submission to result",
-        {**_build_peer_cases("result"), MESH: _build_case("meshq", _await_results)},
+        {**_build_framework_cases("result"), MESH: _build_case("meshq", _await_results)},
     ),
     Workload(
         "jobs",
@@ -226,7 +229,7 @@ WORKLOADS = (
         {
             PIKA: _build_case("Plain pika", partial(_drain_with_pika, WORK_QUEUE, ("--results", RESULTS_QUEUE))),
             MESH: _build_case("meshq", partial(_drain_into_http_app, WORK_QUEUE, CALL_LOAD)),
-            **_build_peer_cases("drain"),
+            **_build_framework_cases("drain"),
         },
     ),
     Workload(

@@ -91,19 +91,19 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
     targets = (*(f"/v1/jobs?{query}" for query in queries), f"/v1/jobs/{job_ids[0][:12]}", f"/v1/jobs/{job_ids[0]}")
     control = ControlServer(build_mesh(None, None, None, clock, store=RedisStore(RemoteRedis(url), "bench")), dict)
     try:
-        async with connected(await control.start(0)) as peer:
-            return max([await _measure_target(peer, redis, target, repetitions) for target in targets])
+        async with connected(await control.start(0)) as client:
+            return max([await _measure_target(client, redis, target, repetitions) for target in targets])
     finally:
         await control.close()
 
 
-async def _measure_target(peer: RawPeer, redis: Redis, target: str, repetitions: int) -> float:
+async def _measure_target(client: RawPeer, redis: Redis, target: str, repetitions: int) -> float:
     durations = []
     cpu, redis_cpu = time.process_time(), _get_cpu_seconds(redis)
     for _ in range(repetitions):
         started_at = time.perf_counter()
-        peer.send(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-        response = await peer.read_response()
+        client.send(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        response = await client.read_response()
         assert response.status == 200, (target, response)
         durations.append(time.perf_counter() - started_at)
     cpu, redis_cpu = (time.process_time() - cpu) / repetitions, (_get_cpu_seconds(redis) - redis_cpu) / repetitions

@@ -53,12 +53,13 @@ def describe_setup(bench: BenchEnvironment, rounds: int) -> str:
     moleculer = json.loads((ROOT / "benchmarks/moleculer/package.json").read_text())["dependencies"]["moleculer"]
     lock = (ROOT / "benchmarks/peers.lock").read_text()
     versions = re.findall(r"^(celery|dramatiq|envoy)\b.*?==(\S+)", lock, re.MULTILINE)
-    peers = ", ".join(f"{name.title()} {version}" for name, version in versions)
+    frameworks = ", ".join(f"{name.title()} {version}" for name, version in versions)
     return (
         f"- **Hardware:** one machine with {describe_hardware()}, which runs all processes.\n"
         f"- **meshq:** Python {platform.python_version()}. The baseline and the apps use the same Python.\n"
         f"- **Servers:** three RabbitMQ {rabbitmq} nodes, and Redis {redis_version}.\n"
-        f"- **Peers:** Moleculer {moleculer} on Node.js {_get_version('node')}, nginx {_get_version('nginx')}, {peers}.\n"
+        f"- **Compared with:** Moleculer {moleculer} on Node.js {_get_version('node')}, "
+        f"nginx {_get_version('nginx')}, {frameworks}.\n"
         f"- **Rounds:** {rounds}. Each measurement lasts {bench.seconds:g} s, and a backlog has up to {bench.count:,} messages.\n"
         f"- **Date:** {time.strftime('%Y-%m-%d')}."
     )

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 import uvloop
 from aiohttp import ClientSession, ClientTimeout, TCPConnector
 
-from benchmarks import mesh, page, report, stream_peers
+from benchmarks import mesh, page, report, stream_endpoints
 from benchmarks.baseline import await_callback, open_channel
 from benchmarks.measure import BODY, WARM_UP_SECONDS, Host, python_command
 from benchmarks.rounds import MESH, PEER_TO_PEER, BenchEnvironment, start_environment
-from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
+from benchmarks.stream_endpoints import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
 from benchmarks.vhosts import get_first_node_url
 from meshq.broker.rabbitmq.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from tests.support.servers.processes import free_port
@@ -45,7 +45,7 @@ class StreamBenchmark:
         bench: The servers, and the duration of a latency measurement.
         broker_url: The URL of the sidecars' virtual host.
         caller: The calling sidecar.
-        callee: The sidecar of the app in stream_peers.py.
+        callee: The sidecar of the app in stream_endpoints.py.
         mode: `MESH` or `PEER_TO_PEER`, as the callee was started.
     """
 
@@ -161,13 +161,13 @@ class StreamBenchmark:
 
         async def receive() -> AsyncIterator[bytes]:
             nonlocal started_at
-            for _ in range(0, size, stream_peers.BLOCK_BYTES):
+            for _ in range(0, size, stream_endpoints.BLOCK_BYTES):
                 method, body = await deliveries.get()
                 started_at = started_at or time.monotonic()  # excludes the publisher's startup
                 channel.basic_ack(method.delivery_tag)
                 yield body
 
-        with Host.start_process(python_command(stream_peers.__name__, self._broker_url, str(size))):
+        with Host.start_process(python_command(stream_endpoints.__name__, self._broker_url, str(size))):
             rate = self._verify_transfer(await compute_checksum(receive()), size, started_at)
         await await_callback(channel.queue_delete, queue=BASELINE_QUEUE)
         channel.connection.close()
@@ -224,7 +224,7 @@ def main() -> None:
         for mode in (MESH, PEER_TO_PEER) * arguments.rounds:
             with (
                 mesh.new_mesh(bench) as settings,
-                Host.start_process(python_command(stream_peers.__name__, str(port)), "ready"),
+                Host.start_process(python_command(stream_endpoints.__name__, str(port)), "ready"),
                 mesh.start_callee(settings | mesh.app_settings(port), mode) as callee,
                 mesh.start_ready_sidecar(settings | {"MESHQ_SERVICE": mesh.CALLER}) as caller,
             ):

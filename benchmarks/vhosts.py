@@ -12,7 +12,8 @@ from tests.support.servers.rabbitmq import Cluster
 def new_vhost(cluster: Cluster) -> Iterator[tuple[str, str]]:
     """Create a virtual host, and yield its name and URL.
 
-    The URL names a single node, as plain pika and the peers require. That node leads all queues declared through it.
+    The URL names a single node, as plain pika and the compared systems require. That node leads all queues declared
+    through it.
     """
     name = cluster.new_vhost()
     try:

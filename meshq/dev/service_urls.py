@@ -29,7 +29,7 @@ def assign_service_urls(
     """
     urls: dict[str, str] = {}
     extra_intercepts: dict[int, Address] = {}
-    for variable, address in _get_peer_addresses(apps, app).items():
+    for variable, address in _get_callee_addresses(apps, app).items():
         port = _find_intercept_port(address, app.intercept)
         if port is None:
             port = find_free_port(_preferred_port(sidecar_port, len(extra_intercepts)), frozenset(taken_ports))
@@ -52,7 +52,7 @@ def _preferred_port(sidecar_port: int, url_index: int) -> int:
     return sidecar_port + URL_PORT_OFFSET + offset + URL_PORT_BLOCK_STEP * block
 
 
-def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
+def _get_callee_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
     """Return the mesh address of every service except the caller's, by environment variable name.
 
     A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.

@@ -179,7 +179,7 @@ class Gateway:
             loaded_config,
             limits,
             memory,
-            handler_factory=lambda port, peer: self._proxy.get_handlers(port, peer),  # the proxy is created below
+            handler_factory=lambda port, remote: self._proxy.get_handlers(port, remote),  # the proxy is created below
         )
         self.sidecar = Sidecar(
             settings,

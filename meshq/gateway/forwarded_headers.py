@@ -30,14 +30,14 @@ MAX_CACHED_HOST_BYTES = 260
 Networks = Iterable[IPv4Network | IPv6Network]
 
 
-class Peer(NamedTuple):
+class RemoteEnd(NamedTuple):
     """The remote end of a connection: a client or a proxy."""
 
     address: str
     is_tls: bool
     """Whether the connection uses TLS."""
     certificate: bytes = b""
-    """The value for `Client-Cert`, if the peer presented a certificate."""
+    """The value for `Client-Cert`, if the remote end presented a certificate."""
     sni_hostname: str = ""
     """The SNI hostname, in lower case."""
     is_client_unknown: bool = False
@@ -75,13 +75,13 @@ class ForwardingInfo(NamedTuple):
 
 
 def set_forwarded_headers(
-    headers: Headers, peer: Peer, host: bytes, is_trusted_proxy: Callable[[str], bool]
+    headers: Headers, remote: RemoteEnd, host: bytes, is_trusted_proxy: Callable[[str], bool]
 ) -> ForwardingInfo:
-    """Replace the forwarding headers of a request, or extend them if the peer is a trusted proxy.
+    """Replace the forwarding headers of a request, or extend them if the remote end is a trusted proxy.
 
     Args:
         headers: The request headers. The list is not modified.
-        peer: The remote end of the connection.
+        remote: The remote end of the connection.
         host: The request's Host header.
         is_trusted_proxy: Tests whether an IP address belongs to a trusted proxy.
     """
@@ -94,16 +94,16 @@ def set_forwarded_headers(
         elif forwarding_name != _DROP_HEADER:
             previous_value = forwarding_values.get(forwarding_name)
             forwarding_values[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
-    if not forwarding_values or peer.is_client_unknown or not is_trusted_proxy(peer.address):
+    if not forwarding_values or remote.is_client_unknown or not is_trusted_proxy(remote.address):
         if len(host) <= MAX_CACHED_HOST_BYTES:
-            new_headers += _get_cached_first_hop_headers(peer, host)
+            new_headers += _get_cached_first_hop_headers(remote, host)
         else:
-            new_headers += _build_first_hop_headers(peer, host)
-        return ForwardingInfo(new_headers, peer.address, b"https" if peer.is_tls else b"http")
+            new_headers += _build_first_hop_headers(remote, host)
+        return ForwardingInfo(new_headers, remote.address, b"https" if remote.is_tls else b"http")
 
-    # The peer is a trusted proxy, so its headers describe the client, and the peer is one more hop.
-    address = peer.address.encode()
-    proto = forwarding_values.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
+    # The remote end is a trusted proxy, so its headers describe the client, and the remote end is one more hop.
+    address = remote.address.encode()
+    proto = forwarding_values.get(b"x-forwarded-proto") or (b"https" if remote.is_tls else b"http")
     client_host = forwarding_values.get(b"x-forwarded-host") or host
     port = forwarding_values.get(b"x-forwarded-port") or _get_port(client_host, proto)
     hops = [hop.strip() for hop in forwarding_values.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
@@ -118,15 +118,15 @@ def set_forwarded_headers(
     return ForwardingInfo(new_headers, _find_client_address(hops, is_trusted_proxy), proto)
 
 
-def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
+def _build_first_hop_headers(remote: RemoteEnd, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
     """Build the forwarding headers for a client that is connected directly.
 
-    Only this path forwards the peer's certificate, because a proxy's certificate does not identify the client.
+    Only this path forwards the remote end's certificate, because a proxy's certificate does not identify the client.
     """
-    address = peer.address.encode()
-    proto = b"https" if peer.is_tls else b"http"
+    address = remote.address.encode()
+    proto = b"https" if remote.is_tls else b"http"
     forwarded_header = b'for=%b;host="%b";proto=%b' % (_format_forwarded_node(address), host, proto)
-    cert_headers = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
+    cert_headers = ((b"Client-Cert", remote.certificate),) if remote.certificate else ()
     return (*cert_headers, *_build_forwarded_headers(address, host, _get_port(host, proto), proto, forwarded_header))
 
 

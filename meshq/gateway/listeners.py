@@ -12,7 +12,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.ip import get_client_id
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.config.model import GatewayLimits, LoadedConfig
-from meshq.gateway.forwarded_headers import Peer, build_network_matcher
+from meshq.gateway.forwarded_headers import RemoteEnd, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
 from meshq.http.http2 import Http2Connection
 from meshq.http.server import ClientContext, ConnectionTracker, Server
@@ -41,7 +41,7 @@ TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS = 960.0
 
 UNTRUSTED_PROXY_PROBLEM = Problem(Code.DENIED, "the sender of the PROXY header is not in the gateway's trustedProxies")
 
-HandlerFactory = Callable[[int, Peer], tuple[HttpHandler, RejectionFilter, StreamFilter]]
+HandlerFactory = Callable[[int, RemoteEnd], tuple[HttpHandler, RejectionFilter, StreamFilter]]
 
 
 class PortSpec(NamedTuple):
@@ -61,7 +61,8 @@ class GatewayListeners:
         loaded_config: The initial configuration.
         limits: Limits of the HTTP servers, which the configuration's `limits` override.
         memory: The gateway's memory budget.
-        handler_factory: Returns the request handler and the filters of a connection, given the local port and the peer.
+        handler_factory: Returns the request handler and the filters of a connection, given the local port and the
+            remote end.
 
     Raises:
         InvalidSettingsError: A listener's TLS files cannot be loaded.
@@ -185,20 +186,22 @@ class GatewayListeners:
         address = "" if peername is None else str(peername[0]).partition("%")[0]  # without an IPv6 zone
         is_trusted_proxy = self._is_trusted_proxy(address)
         if port_spec.proxy_protocol and not is_trusted_proxy:
-            # Reject instead of falling back to the peer's address. The peer is often a cluster node, whose address
-            # would let outside clients pass an internal allow list.
+            # Reject instead of falling back to the remote end's address. The remote end is often a cluster node, whose
+            # address would let outside clients pass an internal allow list.
             return ClientContext(partial(self._reject_untrusted_proxy, address), get_client_id(address))
         address = proxied_address or address
         # A load balancer has many clients, so the per-client connection limit does not apply to it.
         client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
         ssl_object = transport.get_extra_info("ssl_object")
         if ssl_object is None:
-            peer = Peer(address, port_spec.is_tls)
+            remote = RemoteEnd(address, port_spec.is_tls)
         else:
-            peer = Peer(address, port_spec.is_tls, format_client_certificate(ssl_object), ssl_object.sni_hostname)
+            remote = RemoteEnd(
+                address, port_spec.is_tls, format_client_certificate(ssl_object), ssl_object.sni_hostname
+            )
         if port_spec.proxy_protocol and proxied_address is None:
-            peer = peer._replace(is_client_unknown=True)
-        handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, peer)
+            remote = remote._replace(is_client_unknown=True)
+        handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, remote)
         default_idle_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
         idle_timeout = default_idle_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
         return ClientContext(handler, client_id, idle_timeout, rejection_filter, stream_filter)

@@ -59,7 +59,7 @@ from meshq.gateway.external_auth import (
     get_external_identity,
     select_headers,
 )
-from meshq.gateway.forwarded_headers import ForwardingInfo, Peer, set_forwarded_headers
+from meshq.gateway.forwarded_headers import ForwardingInfo, RemoteEnd, set_forwarded_headers
 from meshq.gateway.live_uploads import LiveUploads
 from meshq.gateway.matching import MatchedRule, RequestAttributes, fold_path, normalize_path, normalize_path_leniently
 from meshq.gateway.rules import (
@@ -126,7 +126,7 @@ class GatewayProxy:
         self._slots_by_service: dict[str, Slots] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
         self.get_handlers = lru_cache(maxsize=1024)(self._create_handlers)
-        """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
+        """Returns the handlers for a port and remote end. Cached, so a load balancer's connections share them."""
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
@@ -139,22 +139,22 @@ class GatewayProxy:
         for slots in self._slots_by_service.values():
             slots.limit = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
 
-    def _create_handlers(self, port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
+    def _create_handlers(self, port: int, remote: RemoteEnd) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
         return (
-            partial(self._handle, port, peer),
+            partial(self._handle, port, remote),
             partial(self._filter_rejection, port),
-            partial(self._should_stream, port, peer),
+            partial(self._should_stream, port, remote),
         )
 
-    def _handle(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
-        task = self._tasks.start(self._serve(port, peer, exchange), "serve a request")
+    def _handle(self, port: int, remote: RemoteEnd, exchange: HttpExchange) -> None:
+        task = self._tasks.start(self._serve(port, remote, exchange), "serve a request")
         exchange.on_disconnect(task.cancel)
 
-    async def _serve(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
+    async def _serve(self, port: int, remote: RemoteEnd, exchange: HttpExchange) -> None:
         try:
             with ExitStack() as reservations:
                 # Routing returns before the response is awaited, which frees its copies of the headers and body.
-                pending_request = await self._route_request(port, peer, exchange, reservations)
+                pending_request = await self._route_request(port, remote, exchange, reservations)
                 if pending_request is not None:
                     await pending_request.respond()
         except ProblemError as error:
@@ -176,7 +176,7 @@ class GatewayProxy:
         match = self.config.rule_table.find(port, hostname, attributes)
         return None if match is None else match.rule
 
-    def _should_stream(self, port: int, peer: Peer, request: HttpRequest) -> bool:
+    def _should_stream(self, port: int, remote: RemoteEnd, request: HttpRequest) -> bool:
         """Return whether to stream a slowly arriving body instead of buffering it, and if so reserve its upload slots.
 
         The HTTP server calls this before the request is routed. The backend is not chosen yet, so each of the rule's
@@ -184,7 +184,7 @@ class GatewayProxy:
         """
         headers, _, inspected_headers = split_headers(request.headers)
         host = inspected_headers.get(b"host") or b"localhost"
-        headers, client_address, _ = set_forwarded_headers(headers, peer, host, self.config.is_trusted_proxy)
+        headers, client_address, _ = set_forwarded_headers(headers, remote, host, self.config.is_trusted_proxy)
         rule = self._find_rule(port, request._replace(headers=headers))
         if rule is None or rule.is_async or rule.mirrors or request.stream is None:
             return False
@@ -209,7 +209,7 @@ class GatewayProxy:
         self._backend_client.sender.metrics.record_call("unknown", "gateway", code, seconds=0.0)
 
     async def _route_request(
-        self, port: int, peer: Peer, exchange: HttpExchange, reservations: ExitStack
+        self, port: int, remote: RemoteEnd, exchange: HttpExchange, reservations: ExitStack
     ) -> "_PendingRequest | None":
         """Find the request's rule, check its access, and forward it. Return None if it has ended without that.
 
@@ -228,15 +228,17 @@ class GatewayProxy:
             raise problem_error(Code.BAD_REQUEST, "the path contains a . or .. segment: send the resolved path")
         parsed_headers = split_headers(request.headers)
         host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
-        forwarding = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
+        forwarding = set_forwarded_headers(parsed_headers.headers, remote, host, config.is_trusted_proxy)
         hostname = bare_host(host.decode("latin-1")) or ""
 
         if normalized_path.startswith(config.status_path):
             await self._serve_status_url(exchange, port, hostname, normalized_path, forwarding)
             return None
-        is_misdirected = peer.sni_hostname != "" and config.rule_table.is_misdirected(port, peer.sni_hostname, hostname)
-        if is_misdirected and not config.is_trusted_proxy(peer.address):
-            self._reject_misdirected(exchange, port, peer)
+        is_misdirected = remote.sni_hostname != "" and config.rule_table.is_misdirected(
+            port, remote.sni_hostname, hostname
+        )
+        if is_misdirected and not config.is_trusted_proxy(remote.address):
+            self._reject_misdirected(exchange, port, remote)
             return None
 
         attributes = RequestAttributes(request.method, normalized_path, query, parsed_headers.headers)
@@ -263,7 +265,7 @@ class GatewayProxy:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
             if isinstance(headers_or_rejection, HttpResponse):
                 if await self._should_retry_access(exchange, rule.access_guard, forwarding, headers_or_rejection):
-                    return await self._route_request(port, peer, exchange, reservations)
+                    return await self._route_request(port, remote, exchange, reservations)
                 self._reject(exchange, rule, headers_or_rejection)
                 return None
             headers = headers_or_rejection
@@ -356,9 +358,9 @@ class GatewayProxy:
             Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
         )
 
-    def _reject_misdirected(self, exchange: HttpExchange, port: int, peer: Peer) -> None:
+    def _reject_misdirected(self, exchange: HttpExchange, port: int, remote: RemoteEnd) -> None:
         self._count_rejection(Code.MISDIRECTED.value)
-        detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
+        detail = f"this connection was opened for {remote.sni_hostname}: open a new connection for this host"
         response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
         exchange.respond(self._filter_rejection(port, exchange.request, response))
 

@@ -1,28 +1,28 @@
 """One endpoint of a link, which multiplexes requests in both directions. See frames.py for the wire protocol.
 
 A link is the single connection between an app that uses the SDK and its sidecar. An outbound request is a
-`_PendingRequest`, which is queued until the peer has capacity, and then in flight until its response arrives. An
+`_PendingRequest`, which is queued until the remote end has capacity, and then in flight until its response arrives. An
 inbound request is a `LinkExchange`, on which the handler calls `respond` or `fail`.
 
-Both peers use this module: the sidecar on a connection upgraded by its HTTP server, the SDK on a connection that it
+Both ends use this module: the sidecar on a connection upgraded by its HTTP server, the SDK on a connection that it
 opened. All work happens in the callbacks of one `asyncio.Protocol`, and the frames of one event-loop iteration are sent
 in one write.
 
 Flow control bounds every buffer:
 
-- Each peer's HELLO announces how many concurrent requests it accepts. Exceeding that limit is a protocol error that
+- Each end's HELLO announces how many concurrent requests it accepts. Exceeding that limit is a protocol error that
   closes the link.
-- Requests over the peer's limit are queued locally, up to `MAX_QUEUED_REQUESTS`. Further ones fail with
+- Requests over the remote end's limit are queued locally, up to `MAX_QUEUED_REQUESTS`. Further ones fail with
   CONNECTION_REFUSED.
-- No new requests are sent while the write buffer is full. The peer counts a request as in flight until it has read the
-  response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`.
-  If it does, reading pauses until the peer has read its responses.
+- No new requests are sent while the write buffer is full. The remote end counts a request as in flight until it has
+  read the response, so the number of unread responses cannot exceed the announced limit plus
+  `MAX_EXTRA_UNREAD_RESPONSES`. If it does, reading pauses until the remote end has read its responses.
 - Each stream has its own credit (streams.py), and sends nothing while the write buffer is full.
 - The app sends responses above their `reply_credit`, and large requests beyond a total of MESHQ_MAX_BODY, as *whole*
   streams. Their bodies thus stay in the app until the sidecar has memory for them.
 
-Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
-two peers sending each other large frames would deadlock.
+Reading never pauses for a remote end that observes these limits. If each end stopped reading whenever it could not
+write, two ends sending each other large frames would deadlock.
 """
 
 import asyncio
@@ -66,13 +66,13 @@ logger = logging.getLogger(__name__)
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
 DEFAULT_MAX_CONCURRENT_REQUESTS = 4096
-"""Default limit on the peer's concurrent requests. In practice, an app is limited by its capacity instead."""
+"""Default limit on the remote end's concurrent requests. In practice, an app is limited by its capacity instead."""
 MAX_QUEUED_REQUESTS = 10_000
 HELLO_TIMEOUT_SECONDS = 10.0
 WRITE_STALL_TIMEOUT_SECONDS = 60.0
-"""The link is aborted if the peer reads nothing for this long."""
+"""The link is aborted if the remote end reads nothing for this long."""
 MAX_EXTRA_UNREAD_RESPONSES = 64
-"""Extra unread responses allowed beyond the peer's request limit, for PONGs and for cancelled requests."""
+"""Extra unread responses allowed beyond the remote end's request limit, for PONGs and for cancelled requests."""
 
 _TIMER_RESOLUTION_SECONDS = 0.001
 _LINK_CLOSED_FAILURE = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
@@ -99,12 +99,12 @@ class LinkExchange(BaseHttpExchange["Link"]):
         self.request = request
         self.request_id = request_id
         self.accepts_stream = request.accepts_stream
-        self.max_buffered_body = link.peer_max_body
-        """The size of the largest response body that the peer accepts without a stream, in bytes."""
+        self.max_buffered_body = link.remote_max_body
+        """The size of the largest response body that the remote end accepts without a stream, in bytes."""
         self.handler_task: asyncio.Task[None] | None = None
-        """The task that handles the request, if any. A cancellation is confirmed to the peer only when it has ended."""
+        """The task that handles the request, if any. A cancellation is confirmed only when it has ended."""
         self.on_interrupt: Callable[[], None] = noop
-        """Called if the request has timed out at the peer, which still waits for its response or failure."""
+        """Called if the request has timed out at the remote end, which still waits for its response or failure."""
         self.body_reservation: MemoryReservation | None = None
         self._discard_request_stream: Callable[[], None] | None = None
         self._connection = link
@@ -203,17 +203,17 @@ class Link(asyncio.Protocol):
     """One endpoint of a link.
 
     Args:
-        on_request: Handles the peer's requests.
+        on_request: Handles the remote end's requests.
         serves: Announced in HELLO: whether this app has request handlers.
         has_port: Announced in HELLO: whether this app also runs an HTTP server, for requests that match no handler.
-        max_concurrent_requests: Announced in HELLO: how many requests the peer can have in flight.
+        max_concurrent_requests: Announced in HELLO: how many requests the remote end can have in flight.
         max_body: Maximum size of a received request or response body that is not streamed, in bytes.
         max_stream_body: Maximum size of a received request stream, in bytes. With 0, requests with a stream get a 413.
         get_health: Returns the health status to send in a PONG.
         memory: The sidecar's memory budget, or None at the app's endpoint.
         stream_filter: Decides whether a whole body that does not fit into memory is passed on as a stream.
-        on_hello: Called when the peer's HELLO arrives.
-        on_goodbye: Called when the peer stops accepting new requests.
+        on_hello: Called when the remote end's HELLO arrives.
+        on_goodbye: Called when the remote end stops accepting new requests.
         on_disconnect: Called when the connection has closed.
     """
 
@@ -233,14 +233,14 @@ class Link(asyncio.Protocol):
         on_goodbye: Callable[["Link"], None] = noop,
         on_disconnect: Callable[["Link"], None] = noop,
     ) -> None:
-        self.peer_hello: Hello | None = None
-        """The peer's HELLO, or None until it arrives."""
-        self.peer_max_body = frames.MAX_BODY_BYTES
+        self.remote_hello: Hello | None = None
+        """The remote end's HELLO, or None until it arrives."""
+        self.remote_max_body = frames.MAX_BODY_BYTES
         """The size of the largest body that can be sent without a stream, in bytes."""
         self.is_draining = False
         """Whether this endpoint has sent GOODBYE, and so rejects new requests."""
-        self.is_peer_draining = False
-        """Whether the peer accepts no new requests, because it has sent GOODBYE or disconnected."""
+        self.is_remote_draining = False
+        """Whether the remote end accepts no new requests, because it has sent GOODBYE or disconnected."""
         self.closed_event = asyncio.Event()
         self._on_request = on_request
         self._local_hello = Hello(max_concurrent_requests, serves, has_port, min(max_body, frames.MAX_BODY_BYTES))
@@ -258,20 +258,20 @@ class Link(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport = cast(asyncio.Transport, None)
         self._reader = frames.FrameReader()
-        # Start of the current timeout: the wait for HELLO, or for the peer to read.
+        # Start of the current timeout: the wait for HELLO, or for the remote end to read.
         self._timeout_started_at = self._loop.time()
-        self._min_write_buffer_bytes = 0  # since the write buffer filled; a smaller size shows that the peer reads
+        self._min_write_buffer_bytes = 0  # since the buffer filled; a smaller size shows that the remote end reads
         # Outbound requests.
         self._last_issued_id = 0
         """The last ID given to a request, ping or response stream. A request's stream uses the ID of its request."""
         self._in_flight_requests: dict[int, _PendingRequest] = {}
         self._queued_requests: dict[int, _PendingRequest] = {}
-        """Requests waiting until they can be sent to the peer, in FIFO order."""
+        """Requests waiting until they can be sent to the remote end, in FIFO order."""
         self._pong_futures: dict[int, asyncio.Future[Pong | None]] = {}
         self._goodbye_ping_id = 0
         """ID of the PING that is sent after the local GOODBYE. Its PONG acknowledges the GOODBYE."""
         self._is_goodbye_acked = False
-        """Whether the peer has acknowledged the local GOODBYE with a PONG, and will therefore send no more requests."""
+        """Whether the remote end has acknowledged the local GOODBYE with a PONG, and so will send no more requests."""
         # Inbound requests.
         self._inbound_exchanges: dict[int, LinkExchange] = {}
         # Output buffering.
@@ -298,7 +298,7 @@ class Link(asyncio.Protocol):
                 kind = frame[0]
                 handler = _FRAME_HANDLERS.get(kind)
                 if handler is not None:
-                    if self.peer_hello is None and kind != FrameKind.HELLO:
+                    if self.remote_hello is None and kind != FrameKind.HELLO:
                         raise DecodeError(f"a frame of kind {kind} arrived before HELLO")
                     handler(self, frame)
                 if self._transport.is_closing():
@@ -308,7 +308,7 @@ class Link(asyncio.Protocol):
             self.abort()
 
     def eof_received(self) -> None:
-        """Close the transport on EOF. The peer is gone, because a peer that is shutting down never half-closes."""
+        """Close the transport on EOF. The remote end is gone, because a graceful shutdown never half-closes."""
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -326,7 +326,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed_event.set()
-        self.is_peer_draining = True
+        self.is_remote_draining = True
         self._unread_responses.clear()
         in_flight_requests = self._in_flight_requests
         self._in_flight_requests = {}
@@ -360,7 +360,7 @@ class Link(asyncio.Protocol):
 
     @property
     def has_open_requests(self) -> bool:
-        """Whether the peer has yet to complete its response to one of this endpoint's requests."""
+        """Whether the remote end has yet to complete its response to one of this endpoint's requests."""
         is_streaming = any(not stream.is_closed for stream in self._response_streams)
         return is_streaming or bool(self._in_flight_requests or self._queued_requests)
 
@@ -368,13 +368,14 @@ class Link(asyncio.Protocol):
         """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
 
         Unlike with that interface, `on_done` can be called before this method returns. A CONNECTION_REFUSED failure
-        means that the peer has not processed the request. A cancelled request ends when the peer's handler has ended.
+        means that the remote end has not processed the request. A cancelled request ends when the remote end's handler
+        has ended.
 
-        A body that is too large for the peer to accept in one frame is streamed. `timeout` restarts whenever a part of
-        the request's stream is sent. That stream is cancelled when the response ends. If it was never started, it stays
-        usable after a failure, and after a response with `Meshq-Unhandled`.
+        A body that is too large for the remote end to accept in one frame is streamed. `timeout` restarts whenever a
+        part of the request's stream is sent. That stream is cancelled when the response ends. If it was never started,
+        it stays usable after a failure, and after a response with `Meshq-Unhandled`.
         """
-        if self.is_peer_draining or self._transport.is_closing():
+        if self.is_remote_draining or self._transport.is_closing():
             on_done(_LINK_CLOSED_FAILURE)
             return noop
         if len(self._queued_requests) >= MAX_QUEUED_REQUESTS:
@@ -392,7 +393,7 @@ class Link(asyncio.Protocol):
         return lambda: self._cancel_request(pending_request)
 
     def _cancel_request(self, pending_request: _PendingRequest) -> None:
-        """Fail a queued request now. One in flight stays pending until the peer responds or confirms the CANCEL."""
+        """Fail a queued request now. One in flight stays pending until the remote end responds or confirms CANCEL."""
         if pending_request.request_id not in self._in_flight_requests:
             self._abandon_request(pending_request, _CANCELLED_FAILURE)
         elif not pending_request.is_cancelled:
@@ -400,7 +401,7 @@ class Link(asyncio.Protocol):
             self._write(frames.encode_cancel(pending_request.request_id))
 
     async def ping(self, timeout: float) -> Pong | None:
-        """Return the peer's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
+        """Return the remote end's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
         if self._transport.is_closing():
             return None
         self._last_issued_id += 1
@@ -416,15 +417,15 @@ class Link(asyncio.Protocol):
     @property
     def _can_send(self) -> bool:
         return (
-            self.peer_hello is not None
-            and len(self._in_flight_requests) < self.peer_hello.requests
+            self.remote_hello is not None
+            and len(self._in_flight_requests) < self.remote_hello.requests
             and not self._write_paused
         )
 
     def _send_request(self, pending_request: _PendingRequest) -> None:
         request = pending_request.request
         request_id = pending_request.request_id
-        if request.stream is not None or (request.body is not None and len(request.body) > self.peer_max_body):
+        if request.stream is not None or (request.body is not None and len(request.body) > self.remote_max_body):
             stream = request.stream or BodyStream.from_bytes(request.body or b"")
             request = request._replace(body=None, stream=stream)
             pending_request.request = request
@@ -447,7 +448,7 @@ class Link(asyncio.Protocol):
         if self._memory is not None or is_ordered:
             return False
         sent_bytes = sum(count_large_body_bytes(other.request.body) for other in self._in_flight_requests.values())
-        return sent_bytes + count_large_body_bytes(request.body) > self.peer_max_body
+        return sent_bytes + count_large_body_bytes(request.body) > self.remote_max_body
 
     def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
@@ -468,7 +469,7 @@ class Link(asyncio.Protocol):
             pending_request.timeout_timer = self._loop.call_later(delay, self._on_timeout, pending_request, timeout)
             return
         if pending_request.request_id in self._queued_requests:
-            detail = f"the link's peer had no capacity for the request within {timeout:g} s"
+            detail = f"the link's remote end had no capacity for the request within {timeout:g} s"
             failure = RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
         else:
             failure = RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s")
@@ -481,7 +482,7 @@ class Link(asyncio.Protocol):
         self._abandon_request(pending_request, failure)
 
     def _abandon_request(self, pending_request: _PendingRequest, failure: RequestFailure) -> None:
-        """Fail a request without waiting for the peer. Does nothing if the request has already ended."""
+        """Fail a request without waiting for the remote end. Does nothing if the request has already ended."""
         if self._in_flight_requests.pop(pending_request.request_id, None) is not None:
             self._write(frames.encode_cancel(pending_request.request_id))
             self._send_queued_requests()
@@ -512,10 +513,10 @@ class Link(asyncio.Protocol):
             call_logging_errors(stream.cancel)
 
     def _handle_hello(self, frame: list[object]) -> None:
-        if self.peer_hello is not None:
+        if self.remote_hello is not None:
             raise DecodeError("received a second HELLO")
-        self.peer_hello = frames.decode_hello(frame)
-        self.peer_max_body = min(self.peer_hello.stream_above, frames.MAX_BODY_BYTES)
+        self.remote_hello = frames.decode_hello(frame)
+        self.remote_max_body = min(self.remote_hello.stream_above, frames.MAX_BODY_BYTES)
         self._on_hello(self)
         self._send_queued_requests()
 
@@ -542,7 +543,7 @@ class Link(asyncio.Protocol):
             max_bytes = float("inf") if stream.is_tunnel else self._max_stream_body
             exchange.receive_stream(self._streams, frames.get_stream_id(frame), stream, max_bytes)
         if self.is_draining:
-            exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
+            exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's remote end is shutting down"))
         elif stream is not None and not stream.is_whole and 0 < self._max_stream_body < (stream.length or 0):
             exchange.respond(_stream_too_large_response(self._max_stream_body))
         elif is_too_large:
@@ -651,9 +652,9 @@ class Link(asyncio.Protocol):
             call_logging_errors(exchange.on_interrupt)
 
     def _handle_goodbye(self, frame: list[object]) -> None:
-        if self.is_peer_draining:
+        if self.is_remote_draining:
             return
-        self.is_peer_draining = True
+        self.is_remote_draining = True
         queued_requests = self._queued_requests
         self._queued_requests = {}
         for pending_request in queued_requests.values():
@@ -712,7 +713,7 @@ class Link(asyncio.Protocol):
             self._write(frames.encode_ping(self._goodbye_ping_id))
 
     def _close_if_drained(self) -> None:
-        """Close the connection if the peer has acknowledged GOODBYE, and no requests or streams remain."""
+        """Close the connection if the remote end has acknowledged GOODBYE, and no requests or streams remain."""
         if self._is_goodbye_acked and not (
             self._inbound_exchanges or self._in_flight_requests or self._queued_requests or self._streams
         ):
@@ -739,7 +740,7 @@ class Link(asyncio.Protocol):
                 self._timeout_started_at = now
             elif now - self._timeout_started_at >= WRITE_STALL_TIMEOUT_SECONDS:
                 self.abort()
-        elif self.peer_hello is None and now - self._timeout_started_at >= HELLO_TIMEOUT_SECONDS:
+        elif self.remote_hello is None and now - self._timeout_started_at >= HELLO_TIMEOUT_SECONDS:
             self.abort()
 
     def _reset_write_timeout(self) -> None:
@@ -747,7 +748,7 @@ class Link(asyncio.Protocol):
         self._min_write_buffer_bytes = self._transport.get_write_buffer_size()
 
     def _write_response(self, frame: bytes, reservation: MemoryReservation | None = None) -> None:
-        """Queue a response frame, and pause reading if the peer has too many unread responses."""
+        """Queue a response frame, and pause reading if the remote end has too many unread responses."""
         self._write(frame)
         if reservation is None and not self._write_paused:
             return

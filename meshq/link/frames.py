@@ -1,14 +1,14 @@
 """The wire format of the link between an app and its sidecar: `meshq-link/1`.
 
 An app opens the link on the sidecar's port with `GET /v1/link`, `Connection: Upgrade` and `Upgrade: meshq-link/1`.
-After the 101 response, both peers exchange frames and both can send requests: the app makes calls and publishes events,
+After the 101 response, both ends exchange frames and both can send requests: the app makes calls and publishes events,
 and the sidecar delivers messages.
 
 A frame is a big-endian u32 length (at most `MAX_FRAME_BYTES`), followed by a msgpack array whose first element is the
 frame kind:
 
     HELLO     [0, {"requests": uint, "serves": bool, "port": true, "stream_above": uint}]
-              The first frame from each peer, sent once. `requests`: how many concurrent requests the sender
+              The first frame from each end, sent once. `requests`: how many concurrent requests the sender
               accepts. `serves`: whether the app has handlers. `port` (optional): the app also runs an HTTP server
               on its port, for requests that match no handler. `stream_above` (optional): a body of more bytes than
               this must be a stream. The default is `MAX_BODY_BYTES`.
@@ -45,8 +45,8 @@ frame kind:
               From the reader: the rest of the body is not needed.
 
 A request ID is a uint below 2^53, chosen by the sender and unique among its requests in flight. A request is in flight
-from REQUEST until RESPONSE, FAILED or CANCEL. A sender that has reached the peer's limit must wait. Receivers ignore
-unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
+from REQUEST until RESPONSE, FAILED or CANCEL. A sender that has reached the remote end's limit must wait. Receivers
+ignore unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
 
 Streams: in place of a body, the map `{"id": uint, "length": uint, "tunnel": true, "continue": true}` opens a stream.
 Only `id` is required. The writer chooses it, and never reuses it on the link. `length` is the size in bytes. `tunnel`
@@ -58,7 +58,7 @@ A stream starts without credit, so the first CREDIT tells the writer that the re
 can still be sent elsewhere. A stream is open until END, ABORT or STOP; frames for any other stream ID are ignored. Open
 streams do not count toward `requests`. A request's stream ends with its response, and all streams end with the link.
 
-Shutdown: a peer sends GOODBYE followed by a PING, and closes the connection once the PONG has arrived and no requests
+Shutdown: one end sends GOODBYE followed by a PING, and closes the connection once the PONG has arrived and no requests
 or streams remain in either direction. A REQUEST that was sent before the GOODBYE arrived precedes the PONG. It gets
 FAILED with the value of CONNECTION_REFUSED, so that it can be retried elsewhere.
 

@@ -30,7 +30,7 @@ MAX_BATCH_BYTES = 4 * MAX_DATA_BYTES
 
 @dataclass(slots=True, eq=False)
 class OutgoingStream:
-    """A local stream that the peer reads."""
+    """A local stream that the remote end reads."""
 
     id: int
     body: BodyStream
@@ -58,7 +58,7 @@ class StreamMultiplexer:
     """The open streams of one link endpoint, in both directions.
 
     Args:
-        write: Queues a frame for the peer.
+        write: Queues a frame for the remote end.
         on_stream_closed: Called after a stream has left the link.
     """
 
@@ -88,14 +88,14 @@ class StreamMultiplexer:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, stream_id: int, body: BodyStream, *, is_request: bool) -> OutgoingStream:
-        """Send `body`, after the frame that announces it. It is started when the peer starts to read."""
+        """Send `body`, after the frame that announces it. It is started when the remote end starts to read."""
         stream = OutgoingStream(stream_id, body, is_request)
         self._outgoing_streams[stream_id] = stream
         body.add_done_callback(lambda _: self._queue_for_sending(stream))
         return stream
 
     def withdraw(self, stream: OutgoingStream) -> None:
-        """Abort a stream at the peer. A request stream that was not started stays usable; any other is cancelled."""
+        """Abort a stream at the remote end. An unstarted request stream stays usable; any other is cancelled."""
         if stream.id in self._outgoing_streams:
             self._write(frames.encode_abort(stream.id, "the request has ended"))
             self._stop_sending(stream)
@@ -175,7 +175,7 @@ class StreamMultiplexer:
         max_bytes: float = float("inf"),
         on_too_large: Callable[[], object] = lambda: None,
     ) -> None:
-        """Write the peer's stream to `body`. If it would exceed `max_bytes`, call `on_too_large` and abort it.
+        """Write the remote end's stream to `body`. If it would exceed `max_bytes`, call `on_too_large` and abort it.
 
         Raises:
             DecodeError: The ID is in use.
@@ -225,7 +225,7 @@ class StreamMultiplexer:
         call_logging_errors(body.cancel)
 
     def _grant_credit(self, stream_id: int, stream: _IncomingStream) -> None:
-        """Let the peer send one window beyond what has been read, once half of that window is free."""
+        """Let the remote end send one window beyond what has been read, once half of that window is free."""
         half_window_bytes = stream.body.high_water_bytes
         credit_bytes = stream.body.read_bytes + 2 * half_window_bytes - stream.total_credit_bytes
         if credit_bytes >= half_window_bytes:

@@ -177,7 +177,7 @@ class Scheduler:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._tasks.start(self._poll_clock(due_ms), "poll the clock"), timeout)
                 continue
-            if await self._is_handled_by_peer(state, due_ms):
+            if await self._is_handled_by_sibling(state, due_ms):
                 continue
             if await self._is_previous_run_queued(state):
                 _skip(state, due_ms)
@@ -218,7 +218,7 @@ class Scheduler:
         state.is_new = False
         return True
 
-    async def _is_handled_by_peer(self, state: _ScheduleState, due_ms: int) -> bool:
+    async def _is_handled_by_sibling(self, state: _ScheduleState, due_ms: int) -> bool:
         """Give one replica a head start. Copies would not run, but the autoscaler would count them as backlog."""
         name = _get_cursor_name(state.service, state.schedule)
         with suppress(StoreUnavailableError):

@@ -17,7 +17,7 @@ SHARE_INTERVAL_SECONDS = 10.0
 
 
 class SigningKeys:
-    """One instance's key, and access to those of its peers and predecessors. Methods raise `StoreUnavailableError`."""
+    """One instance's key, and access to its siblings' and predecessors' keys. Methods raise `StoreUnavailableError`."""
 
     def __init__(self, own_key: bytes, service: str, store: Store, clock: Clock) -> None:
         self.own_key = own_key

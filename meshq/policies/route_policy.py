@@ -422,7 +422,7 @@ class RoutePolicy(StrictModel):
     value of that header.
     """
     outlier_detection: Annotated[bool, Field(strict=True)] | None = None
-    """Whether callers temporarily eject an instance that fails much more often than its peers. Default: true."""
+    """Whether callers temporarily eject an instance that fails much more often than the others. Default: true."""
     mirror: Mirror | None = None
     """Sends a copy of some calls to another major version: `{to: "3", percent: 5}`.
 

@@ -1,13 +1,13 @@
 """The autoscaler's evaluation loop: samples the broker and the registry, and computes each topic's replica count.
 
 A topic is one major version of a service. Its latest decision is served as a scaling signal. `Sampler.run` has three
-loops: the periodic evaluation, one that receives activations, and one that receives its peers' decisions.
+loops: the periodic evaluation, one that receives activations, and one that receives its siblings' decisions.
 
 If a server does not respond, its statistics are unknown, never 0. An activation (a message to a topic that has no
 replicas) takes effect without waiting for the next sample.
 
-Several `meshq signals` processes (peers) can run. Each samples independently, and replication.py keeps their decisions
-consistent. Only the leader scales Deployments.
+Several `meshq signals` processes (siblings) can run. Each samples independently, and replication.py keeps their
+decisions consistent. Only the leader scales Deployments.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ class Sampler:
     get_stats_error: Callable[[], str] = lambda: ""
     """Returns why the broker's statistics are incomplete, or an empty string if they appear complete."""
     publishes_decisions: bool = True
-    """Whether this process broadcasts its decisions, so that its peers can adopt them."""
+    """Whether this process broadcasts its decisions, so that its siblings can adopt them."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
     job_store: Store | None = None
@@ -160,7 +160,7 @@ class Sampler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._evaluation_loop())
             group.create_task(self._follow_activations())
-            group.create_task(self._follow_peer_decisions())
+            group.create_task(self._follow_sibling_decisions())
 
     async def _evaluation_loop(self) -> None:
         next_evaluation_at = self.clock.monotonic()
@@ -187,7 +187,7 @@ class Sampler:
             self._query("reports", self.registry.get_reports),
             self._query("overflows", self.registry.get_overflows),
             self._count_waiting_jobs(),
-            self._poll_peer_decisions(),
+            self._poll_sibling_decisions(),
         )
         if snapshot is None:
             self._registry_available_since = None
@@ -280,11 +280,11 @@ class Sampler:
                     return await self.job_store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms())
         return None
 
-    async def _poll_peer_decisions(self) -> None:
+    async def _poll_sibling_decisions(self) -> None:
         with suppress(RegistryUnavailableError):
             await run_with_timeout(self._replicator.receive(timeout=0), QUERY_TIMEOUT_SECONDS)
 
-    async def _follow_peer_decisions(self) -> None:
+    async def _follow_sibling_decisions(self) -> None:
         while True:
             try:
                 received = await self._replicator.receive(LONG_POLL_TIMEOUT_SECONDS)

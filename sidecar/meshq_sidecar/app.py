@@ -76,7 +76,6 @@ from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyG
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.outages import RecordOutages
-from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.receiver import Receiver
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.retry_reporter import RetryReporter
@@ -84,6 +83,7 @@ from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.service_queues import ServiceQueues
 from meshq_sidecar.inbound.settlement import Settlement
 from meshq_sidecar.inbound.shovel import StoppedVersionShovel
+from meshq_sidecar.inbound.siblings import Siblings
 from meshq_sidecar.inbound.telemetry import Telemetry
 from meshq_sidecar.inbound.unwritten import publish_unwritten
 from meshq_sidecar.load_report import LoadReporter
@@ -184,7 +184,7 @@ class Sidecar:
             self.metrics,
             self._counters,
             memory=self._memory,
-            has_healthy_peer=lambda source, selector: self._peers.get(source).has_healthy_peer(selector),
+            has_healthy_sibling=lambda source, selector: self._siblings.get(source).has_healthy_sibling(selector),
             is_autoscaled=is_autoscaled,
         )
         self._snapshot_cache = _create_snapshot_cache(settings)
@@ -204,7 +204,7 @@ class Sidecar:
         if has_network:
             self.watcher.on_change(self._broker.on_snapshot)
         self.registration = self._membership.registration
-        self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
+        self._siblings: Siblings = Siblings(self._membership, lambda: self.registration.instance)
         has_capture_rules = bool(settings.pod_ips) and rules.are_installed()
         self.app = LocalApp(
             settings,
@@ -409,9 +409,9 @@ class Sidecar:
                 verifies_callers=verifies_callers,
                 has_controller=bool(settings.cluster),
             ),
-            peers=self._peers,
+            siblings=self._siblings,
             set_consumer_status=self.registration.set_consumer_status,
-            releases=ReleaseRouter(self._peers, self.registration.instance.id, clock, self.metrics, self._counters),
+            releases=ReleaseRouter(self._siblings, self.registration.instance.id, clock, self.metrics, self._counters),
             admission=self._admission,
             app_client=app_client,
             has_app_died=app.health.has_died,
@@ -669,7 +669,7 @@ class Sidecar:
         self._tasks.start(self._learn_policy(), "look up the route policy")
         self._tasks.start(
             self._service_queues.report_depths(
-                self._registry, self._store, settings.instance, self._peers, self.app.serving
+                self._registry, self._store, settings.instance, self._siblings, self.app.serving
             ),
             "report queue depths",
         )

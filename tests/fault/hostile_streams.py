@@ -74,7 +74,7 @@ class StreamAttacker(Fuzzer):
         self._opening_calls: dict[str, deque[CallFrame]] = {}
         self._keepalive_at = 0.0
         self._numbers = count(1)
-        # Each address counts as a peer of its own.
+        # Each address counts as a remote end of its own.
         self._own_keys = [f"{HOSTILE_SERVICE}.streams.{number}" for number in range(MAX_HOARDED_DOWNLOADS)]
         self._channel.basic_consume(self._declare("streams", self._own_keys, {}), self._on_message, auto_ack=True)
         # RabbitMQ keeps the `user_id` of a message that it dead-letters, and checks no topic permission.

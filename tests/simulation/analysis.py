@@ -236,7 +236,7 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     if history.had({"canary", "major-rollout", "failing-dependency"}, at - CIRCUIT_SECONDS, at):
         return False
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at, pods=history.list_pods("work")):
-        return False  # an instance needs the registry to compare itself with its peers
+        return False  # an instance needs the registry to compare itself with its siblings
     if history.had(BROKER_DOWN | {"broker-freeze"}, at - 1, at, pods=attempt.message.pods[:1]):
         return False  # a second fault has cut the caller off from the healthy instances
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]

@@ -66,7 +66,7 @@ SELECTOR_WAIT_SECONDS = 600
 PEER_FALLBACK_SECONDS = 7.0
 """The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
 MAX_EJECTION_PROBES = 6
-"""Five probes fit into a fault. Detection can take another call if the peers have errors of their own."""
+"""Five probes fit into a fault. Detection can take another call if the siblings have errors of their own."""
 OVERLOAD_DETECTION_SECONDS = 2 * OVERLOAD_TIMEOUT_SECONDS
 """The time until calls begin to time out, and until the doomed ones have left the app."""
 MIN_GOODPUT = 0.95
@@ -378,22 +378,26 @@ def _may_be_watch(attempt: Attempt, at: float) -> bool:
 def app_concurrency_holds(history: History) -> Iterator[Finding]:
     scenario = history.scenario
     for at, attempt in _list_work_starts(history):
-        peers = tuple(each for each in analysis.list_working(history, at) if each.replica is attempt.replica)
-        peers = tuple(each for each in peers if each.message.is_durable or scenario.limits_calls)
+        concurrent = tuple(each for each in analysis.list_working(history, at) if each.replica is attempt.replica)
+        concurrent = tuple(each for each in concurrent if each.message.is_durable or scenario.limits_calls)
         if scenario.has("defaults"):
-            peers = tuple(each for each in peers if not _may_be_watch(each, at))
-        if len(peers) > (DEFAULT_SLOTS if scenario.has("defaults") else scenario.slots):
-            yield Finding(at, f"{attempt.replica.name} ran {[each.message.name for each in peers]}", attempts=peers)
+            concurrent = tuple(each for each in concurrent if not _may_be_watch(each, at))
+        if len(concurrent) > (DEFAULT_SLOTS if scenario.has("defaults") else scenario.slots):
+            yield Finding(
+                at, f"{attempt.replica.name} ran {[each.message.name for each in concurrent]}", attempts=concurrent
+            )
 
 
 @invariant(4)
 def tenant_concurrency_holds(history: History) -> Iterator[Finding]:
     for at, attempt in _list_work_starts(history) if history.scenario.has("tenant-concurrency") else ():
         tenant = attempt.message.tenant
-        peers = tuple(each for each in analysis.list_working(history, at) if tenant and each.message.tenant == tenant)
-        peers = tuple(each for each in peers if not analysis.has_lost_permit(history, each, at))
-        if len(peers) > TENANT_CONCURRENCY and not history.had(REDIS_LOSS, peers[0].started_at - 1, at):
-            yield Finding(at, f"one tenant ran {[each.message.name for each in peers]}", attempts=peers)
+        concurrent = tuple(
+            each for each in analysis.list_working(history, at) if tenant and each.message.tenant == tenant
+        )
+        concurrent = tuple(each for each in concurrent if not analysis.has_lost_permit(history, each, at))
+        if len(concurrent) > TENANT_CONCURRENCY and not history.had(REDIS_LOSS, concurrent[0].started_at - 1, at):
+            yield Finding(at, f"one tenant ran {[each.message.name for each in concurrent]}", attempts=concurrent)
 
 
 @invariant(4)

@@ -27,8 +27,8 @@ SCENARIOS = [
     Scenario.parse(
         seed=910003, options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency"
     ),
-    choose_scenario(940467),  # a busy peer's old failures do not protect broken instances
-    choose_scenario(940489).without("ingress"),  # an outlier stays one while its healthy peer is blocked
+    choose_scenario(940467),  # a busy sibling's old failures do not protect broken instances
+    choose_scenario(940489).without("ingress"),  # an outlier stays one while its healthy sibling is blocked
     choose_scenario(27).without("ingress"),  # a serial app's backlog adds replicas
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),

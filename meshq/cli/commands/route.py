@@ -145,7 +145,7 @@ OutlierDetectionOption = Annotated[
     bool | None,
     typer.Option(
         "--outlier-detection/--no-outlier-detection",
-        help="Temporarily eject an instance that fails much more often than its peers. Default: on.",
+        help="Temporarily eject an instance that fails much more often than the others. Default: on.",
     ),
 ]
 MirrorOption = Annotated[

@@ -136,7 +136,7 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
     if isinstance(message, ErrorReply):
         response = message.as_problem().as_response()
     else:
-        # The other sidecar filtered the headers too, but a peer must not be able to forge mesh or framing headers.
+        # The other sidecar filtered the headers too, but it must not be able to forge mesh or framing headers.
         omits_body = method == "HEAD" or message.status == 304
         headers = filter_response_headers(message.headers, keep_content_length=omits_body)
         response = HttpResponse(message.status, headers, message.body)

@@ -152,7 +152,7 @@ class Sample:
     admission_reasons: frozenset[str] = frozenset()
     """Why ready instances take fewer messages than configured. It only explains a decision, and does not affect it."""
     outlier_count: int = 0
-    """The ready instances that take no jobs or events, because they keep failing while their peers do not."""
+    """The ready instances that take no jobs or events, because they keep failing while their siblings do not."""
     has_uncounted_traffic: bool = False
     """Whether an app has traffic that its sidecar cannot count, so that the load is higher than this sample shows."""
 

@@ -1,7 +1,7 @@
-"""Outlier detection: a caller ejects an instance that fails much more often than its peers, and later probes it.
+"""Outlier detection: a caller ejects an instance that fails much more often than its siblings, and later probes it.
 
 The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike in Envoy, both are relative to the
-peers, so errors that every instance returns eject none.
+siblings, so errors that every instance returns eject none.
 
 4xx responses count too, because they are usually fast, so that the instance looks idle and attracts calls. They may be
 correct, so they never lengthen an ejection.
@@ -16,17 +16,17 @@ WINDOW_CALLS = 100
 MIN_CONSECUTIVE_FAILURES = 5
 MIN_FAILURES_IN_WINDOW = 25
 FAILURE_RATE_FACTOR = 3
-"""An outlier's failure rate is more than this multiple of its peers'."""
+"""An outlier's failure rate is more than this multiple of its siblings'."""
 LONG_STREAK_FAILURES = 20
-"""After this many consecutive failures, an instance is also an outlier if half of its peers have recovered.
+"""After this many consecutive failures, an instance is also an outlier if half of its siblings have recovered.
 
 Their last five calls have then succeeded, but their windows may still be full of a shared outage. Between two instances
 with the same failure rate p, this happens by chance with probability p^20 * (1 - p)^5, at most 4 in a million.
 """
 OUTDATED_SECONDS = 20.0
-"""A peer's failures stop counting once the latest one, and any ejection, has ended this long ago.
+"""A sibling's failures stop counting once the latest one, and any ejection, has ended this long ago.
 
-A busy peer gets few calls while others fail quickly, so its window would otherwise never show its recovery.
+A busy sibling gets few calls while others fail quickly, so its window would otherwise never show its recovery.
 """
 MIN_EJECTION_SECONDS = 2.0
 """Short, because one crash or stall fails all calls in flight, and so ejects an instance that is soon healthy again."""
@@ -68,7 +68,7 @@ class OutcomeWindow:
             self._streak_length = 0
 
     def _without_outdated(self, ejected_until: float, now: float) -> "OutcomeWindow":
-        """Return the window as evidence about a peer: with only its good outcomes, if the bad ones are all outdated."""
+        """Return the window as evidence about a sibling: only its good outcomes, if the bad ones are all outdated."""
         if not self._bits or now - max(self._last_bad_at, ejected_until) <= OUTDATED_SECONDS:
             return self
         window = OutcomeWindow()
@@ -90,26 +90,31 @@ class OutcomeWindow:
 
     @property
     def may_be_outlier(self) -> bool:
-        """Whether there are enough bad outcomes for an ejection, depending on the peers."""
+        """Whether there are enough bad outcomes for an ejection, depending on the siblings."""
         return self._streak_length >= MIN_CONSECUTIVE_FAILURES or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
 
-    def is_outlier(self, peers_and_ejections: Iterable[tuple["OutcomeWindow", float]], now: float) -> bool:
-        """Compare with the median peer, and with the best one, in case most instances are broken.
+    def is_outlier(self, siblings_and_ejections: Iterable[tuple["OutcomeWindow", float]], now: float) -> bool:
+        """Compare with the median sibling, and with the best one, in case most instances are broken.
 
         Args:
-            peers_and_ejections: Each peer's window, and when its latest ejection ends.
+            siblings_and_ejections: Each sibling's window, and when its latest ejection ends.
             now: The monotonic time, in seconds.
         """
         if not self.may_be_outlier:
             return False
-        # Without a streak, this window's own failures may be as old as those of the peers.
+        # Without a streak, this window's own failures may be as old as those of the siblings.
         has_streak = self._streak_length >= MIN_CONSECUTIVE_FAILURES
-        peers = [peer._without_outdated(until, now) if has_streak else peer for peer, until in peers_and_ejections]
-        if not peers:
+        siblings = [
+            sibling._without_outdated(until, now) if has_streak else sibling
+            for sibling, until in siblings_and_ejections
+        ]
+        if not siblings:
             return False
         is_long_streak = (self._bits & _LONG_STREAK_MASK) == _LONG_STREAK_MASK
-        median_rate = median_low([0.0 if is_long_streak and peer.has_recovered else peer.rate for peer in peers])
-        best_rate = min([peer.pessimistic_rate for peer in peers])
+        median_rate = median_low(
+            [0.0 if is_long_streak and sibling.has_recovered else sibling.rate for sibling in siblings]
+        )
+        best_rate = min([sibling.pessimistic_rate for sibling in siblings])
         return self.rate > FAILURE_RATE_FACTOR * min(median_rate, best_rate)
 
 
@@ -140,11 +145,11 @@ class Health:
             average = seconds if self.latency_seconds is None else self.latency_seconds
             self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS
 
-    def is_outlier(self, peers: Sequence["Health"], now: float) -> bool:
-        """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
-        peer_failures = ((peer.failures, peer.ejected_until) for peer in peers)
-        peer_errors = ((peer.errors, peer.ejected_until) for peer in peers)
-        return self.failures.is_outlier(peer_failures, now) or self.errors.is_outlier(peer_errors, now)
+    def is_outlier(self, siblings: Sequence["Health"], now: float) -> bool:
+        """A sibling without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
+        sibling_failures = ((sibling.failures, sibling.ejected_until) for sibling in siblings)
+        sibling_errors = ((sibling.errors, sibling.ejected_until) for sibling in siblings)
+        return self.failures.is_outlier(sibling_failures, now) or self.errors.is_outlier(sibling_errors, now)
 
     def eject(self, now: float, *, is_failure: bool, was_probe: bool) -> float:
         """Start or repeat an ejection after a failure or a 4xx response, and return its duration in seconds."""
@@ -168,9 +173,9 @@ class Health:
             self.errors = OutcomeWindow()
 
 
-def get_expected_latency(instance: Health, peers: Iterable[Health]) -> float:
-    """Return the seconds that a successful call takes at the peers, or else at the instance, or 0 if there was none."""
-    latencies = [peer.latency_seconds for peer in peers if peer.latency_seconds is not None]
+def get_expected_latency(instance: Health, siblings: Iterable[Health]) -> float:
+    """Return a successful call's seconds at the siblings, or else at the instance, or 0 if there was none."""
+    latencies = [sibling.latency_seconds for sibling in siblings if sibling.latency_seconds is not None]
     if latencies:
         return median_low(latencies)
     return instance.latency_seconds or 0.0

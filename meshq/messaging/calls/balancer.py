@@ -3,10 +3,10 @@
 The candidates narrow in four steps:
 
 - *Ready*: the ready instances of the call's topic (a service's major version) in the registry snapshot.
-- *Peers*: the ready instances that the call's `Restriction` and the service's traffic split allow.
-- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest (outliers.py), and the
-  *stalled* ones, which have long responded to none of their calls. With session affinity, only the session's instance
-  is eligible.
+- *Allowed*: the ready instances that the call's `Restriction` and the service's traffic split allow.
+- *Eligible*: the allowed instances without the *ejected* ones, which fail far more often than the rest (outliers.py),
+  and the *stalled* ones, which have long responded to none of their calls. With session affinity, only the session's
+  instance is eligible.
 - *Available*: the eligible instances that respond, and have room for another call from this caller.
 
 A call that finds no available instance waits in its topic's queue, from which an instance *claims* it, or at the
@@ -84,7 +84,7 @@ class Restriction(NamedTuple):
 UNRESTRICTED = Restriction()
 
 
-class _PeersKey(Struct, frozen=True, kw_only=True):
+class _AllowedKey(Struct, frozen=True, kw_only=True):
     """Identifies the calls that the same instances may take."""
 
     topic: str
@@ -230,10 +230,10 @@ class Balancer:
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
-        self._peers: dict[_PeersKey, list[Target]] = {}
+        self._allowed: dict[_AllowedKey, list[Target]] = {}
         """The ready instances that may take a call. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
-        """The ejected instances, each with the peers among which it is an outlier."""
+        """The ejected instances, each with the siblings among which it is an outlier."""
         self._stalled: set[Target] = set()
         self._own_sessions: dict[str, dict[_SessionKey, str]] = {}
         """By service, the IDs of the instances that have this caller's own session."""
@@ -270,43 +270,43 @@ class Balancer:
         self, topic: str, restriction: Restriction, now: float, waited_seconds: float = 0.0
     ) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
-        peers = self._list_peers(topic, restriction, now)
+        allowed = self._list_allowed(topic, restriction, now)
         if restriction.excludes_all():
             return []
         if not restriction.session and (self._ejected or self._stalled):
-            peers = self._exclude_outliers(peers, now, waited_seconds)
-        peers = self._exclude_absent(peers, restriction, now)
-        if not restriction.session or not peers:
-            return peers
+            allowed = self._exclude_outliers(allowed, now, waited_seconds)
+        allowed = self._exclude_absent(allowed, restriction, now)
+        if not restriction.session or not allowed:
+            return allowed
         if restriction.is_own_session:
-            return [self._assign_own_session(topic, restriction, peers)]
-        return [_hash_session(restriction.session, peers)]
+            return [self._assign_own_session(topic, restriction, allowed)]
+        return [_hash_session(restriction.session, allowed)]
 
-    def _exclude_absent(self, peers: list[Target], restriction: Restriction, now: float) -> list[Target]:
+    def _exclude_absent(self, allowed: list[Target], restriction: Restriction, now: float) -> list[Target]:
         """Leave out the instances that the snapshot wrongly lists as ready, if the call would wait for them."""
         if restriction is UNRESTRICTED:  # the queue leads to any other instance
-            return peers
+            return allowed
         # A stale snapshot still lists stopped instances, and no snapshot shows that an instance has lost the broker.
         if self._snapshot.stale or restriction.may_pass_through:
-            return [target for target in peers if not target.is_silent(now)]
+            return [target for target in allowed if not target.is_silent(now)]
         if restriction.session:  # an instance that could not deregister stays listed until its lease expires
-            return [target for target in peers if not target.has_left_broker(now)]
-        return peers
+            return [target for target in allowed if not target.has_left_broker(now)]
+        return allowed
 
-    def _exclude_outliers(self, peers: list[Target], now: float, waited_seconds: float) -> list[Target]:
+    def _exclude_outliers(self, allowed: list[Target], now: float, waited_seconds: float) -> list[Target]:
         """Leave out the ejected and the stalled instances, as long as there is a better one to wait for."""
-        healthy = [target for target in peers if target not in self._ejected]
+        healthy = [target for target in allowed if target not in self._ejected]
         if not self._snapshot.stale:  # otherwise a lost instance may have a replacement, which claims queued calls
             healthy = [target for target in healthy if not target.is_lost(now)]
         if not healthy:
-            return peers
-        eligible = [target for target in peers if target not in self._ejected or _is_probe_due(target, now)]
+            return allowed
+        eligible = [target for target in allowed if target not in self._ejected or _is_probe_due(target, now)]
         if waited_seconds >= RESPONSIVE_WAIT_SECONDS or self._stalled.issuperset(healthy):
             return eligible
         return [target for target in eligible if target not in self._stalled]
 
-    def _assign_own_session(self, topic: str, restriction: Restriction, peers: list[Target]) -> Target:
-        """Keep this caller on its instance for as long as that is among the `peers`, as kube-proxy does."""
+    def _assign_own_session(self, topic: str, restriction: Restriction, allowed: list[Target]) -> Target:
+        """Keep this caller on its instance for as long as that is in `allowed`, as kube-proxy does."""
         service = _get_service(topic)
         key = _SessionKey(
             topic=topic,
@@ -317,12 +317,12 @@ class Balancer:
         )
         instance_ids = self._own_sessions.setdefault(service, {})
         current_id = instance_ids.get(key)
-        for target in peers:
+        for target in allowed:
             if target.id == current_id:
                 return target
         # The session may have state at an instance that it has reached through another address.
-        in_use = [target for target in peers if target.id in instance_ids.values()]
-        target = _hash_session(restriction.session, in_use or peers)
+        in_use = [target for target in allowed if target.id in instance_ids.values()]
+        target = _hash_session(restriction.session, in_use or allowed)
         instance_ids[key] = target.id
         return target
 
@@ -341,9 +341,9 @@ class Balancer:
         if restriction is UNRESTRICTED:
             return None
         has_session_target = restriction.session and not restriction.excludes_all()
-        peers = self._list_peers(topic, restriction, now) if has_session_target else []
+        allowed = self._list_allowed(topic, restriction, now) if has_session_target else []
         split = self._snapshots.snapshot.get_policy(_get_service(topic)).split
-        return Assignment(split, self._exclude_absent(peers, restriction, now))
+        return Assignment(split, self._exclude_absent(allowed, restriction, now))
 
     def may_share_queue(self, topic: str, restriction: Restriction, eligible: list[Target], now: float) -> bool:
         """Return whether a call can wait in its topic's queue, because every ready instance is `eligible` for it."""
@@ -374,7 +374,7 @@ class Balancer:
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         serving = [target.instance]
-        if target.instance.state is InstanceState.PAUSED:  # its pause has ended, and so probably has that of its peers
+        if target.instance.state is InstanceState.PAUSED:  # its pause has ended, and probably its siblings' too
             service, major = parse_topic(topic)
             instances = self._snapshot.get_instances(service)
             serving += [each for each in instances if each.state is InstanceState.PAUSED and major in each.majors]
@@ -383,17 +383,17 @@ class Balancer:
             for instance in serving
             if instance.inbox and eligibility.may_take(instance, restriction.selector, side, restriction.preview)
         ]
-        peers = self._list_peers(topic, restriction, now)
-        return target in self._exclude_outliers([*claimants, *peers], now, waited_seconds)
+        allowed = self._list_allowed(topic, restriction, now)
+        return target in self._exclude_outliers([*claimants, *allowed], now, waited_seconds)
 
-    def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
+    def _list_allowed(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         ready = self._list_ready(topic)
         # A call that has waited since before a split has no draw, and so belongs to the heavier side.
         if restriction is UNRESTRICTED and not self._snapshot.get_policy(_get_service(topic)).split:
             return ready
         selector = restriction.selector
         side = self.get_side(topic, restriction)
-        key = _PeersKey(
+        key = _AllowedKey(
             topic=topic,
             selector=selector,
             side=side,
@@ -401,16 +401,16 @@ class Balancer:
             port=restriction.port,
             may_pass_through=restriction.may_pass_through,
         )
-        peers = self._peers.get(key)
-        if peers is None:
+        allowed = self._allowed.get(key)
+        if allowed is None:
             eligibility = self._build_eligibility(topic, restriction, now)
-            peers = [
+            allowed = [
                 target
                 for target in ready
                 if target.instance and eligibility.may_take(target.instance, selector, side, restriction.preview)
             ]
-            self._peers[key] = peers
-        return peers
+            self._allowed[key] = allowed
+        return allowed
 
     def _build_eligibility(self, topic: str, restriction: Restriction, now: float) -> Eligibility:
         responsive = [each for each in self._list_ready(topic) if not each.is_silent(now)]
@@ -427,7 +427,7 @@ class Balancer:
     def refresh(self, stalled: set[Target]) -> None:
         """Take into account which instances are stalled, have fallen silent, or respond again."""
         self._stalled = stalled
-        self._peers.clear()
+        self._allowed.clear()
 
     # --- outlier detection --------------------------------------------------------------------------------------------
 
@@ -460,14 +460,14 @@ class Balancer:
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
         """Return whether `seconds` without a response is much longer than a successful call takes."""
-        peers = [each.health for each in self._list_peers(topic, restriction, now) if each is not target]
-        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(target.health, peers)
+        siblings = [each.health for each in self._list_allowed(topic, restriction, now) if each is not target]
+        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(target.health, siblings)
 
     def _list_comparable(self, target: Target, topic: str, restriction: Restriction, now: float) -> list[Target]:
-        """Return the instance and its peers, or nothing if outlier detection does not apply to the call."""
+        """Return the instance and its siblings, or nothing if outlier detection does not apply to the call."""
         if restriction.session or not self._snapshot.get_policy(target.service).outlier_detection:
             return []
-        group = self._list_peers(topic, restriction, now)
+        group = self._list_allowed(topic, restriction, now)
         if target in group:
             return group
         has_expired_lease = target.instance is not None and target.instance.state in EXPIRED_LEASE_STATES
@@ -478,7 +478,7 @@ class Balancer:
     ) -> None:
         """Eject or readmit instances after a failure or a 4xx response at `target`."""
         health = target.health
-        # An ejected instance is readmitted if its peers now fail too, because it was merely the first.
+        # An ejected instance is readmitted if its siblings now fail too, because it was merely the first.
         self._ejected = {each: group for each, group in self._ejected.items() if _should_eject(each, group, now)}
         is_ejected = target in self._ejected
         if is_ejected and now < health.ejected_until:
@@ -489,7 +489,7 @@ class Balancer:
             self._metrics.count("instance_ejected")
             ejection_seconds = health.eject(now, is_failure=is_failure, was_probe=is_ejected)
             logger.warning(
-                "ejecting instance %s of %s for %g s: %.0f%% of its recent calls failed, far more than at its peers",
+                "ejecting instance %s of %s for %g s: %.0f%% of its recent calls failed, far more than at its siblings",
                 target.id,
                 format_service(target.service),
                 ejection_seconds,
@@ -580,7 +580,7 @@ class Balancer:
         if snapshot is not self._snapshot:
             self._snapshot = snapshot
             self._ready_by_topic = {}
-            self._peers = {}
+            self._allowed = {}
             services = [snapshot.services.get(name) for name in {name for name, _ in self._targets}]
             instances = [instance for service in services if service for instance in service.instances]
             listed = {(each.service, each.inbox): each for each in instances}
@@ -613,5 +613,5 @@ def _is_probe_due(target: Target, now: float) -> bool:
 
 
 def _should_eject(target: Target, group: list[Target], now: float) -> bool:
-    peers = [peer.health for peer in group if peer is not target and not peer.is_lost(now)]
-    return target.health.is_outlier(peers, now)
+    siblings = [other.health for other in group if other is not target and not other.is_lost(now)]
+    return target.health.is_outlier(siblings, now)

@@ -32,7 +32,7 @@ from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.interfaces import BrokerState, Publication, PublishOutcome
-from meshq.messaging.calls.peers import PeerSender
+from meshq.messaging.calls.record_sender import RecordSender
 from meshq.messaging.calls.streams import Stream, StreamEndpoint
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
@@ -126,7 +126,7 @@ class Holder:
         self._sender = sender
         self._tasks = tasks
         self._clock = sender.clock
-        self.peers = PeerSender(sender, is_caller=False)
+        self.record_sender = RecordSender(sender, is_caller=False)
         self.streams = StreamEndpoint(
             sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=False, memory=memory
         )
@@ -176,7 +176,7 @@ class Holder:
         self._sender.metrics.count("call_claimed")
         try:
             # Also to a silent caller: its repeated claim can wait behind unconfirmed ones until this sidecar exits.
-            self.peers.send_reply(origin.reply_to, record)
+            self.record_sender.send_reply(origin.reply_to, record)
             if origin.reply_to not in self._silent_caller_addresses:
                 await asyncio.wait([claim.hold_future], timeout=CLAIM_TIMEOUT_SECONDS)
             if not claim.hold_future.done():
@@ -252,7 +252,7 @@ class Holder:
         `owner` holds the record's memory reservation, and is kept alive until the record is sent.
         """
         self.end(hold)
-        self.peers.send_reply(hold.reply_to, record, owner)
+        self.record_sender.send_reply(hold.reply_to, record, owner)
         self._keep_for_probes(hold, record, is_return=False)
 
     def return_call(self, hold: Hold, reason: ReturnReason, crash_count: int = 0) -> None:
@@ -262,7 +262,7 @@ class Holder:
         record = encode(
             frames.Return(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
         )
-        self.peers.send_reply(hold.reply_to, record)
+        self.record_sender.send_reply(hold.reply_to, record)
         self._keep_for_probes(hold, record, is_return=True)
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
@@ -342,7 +342,7 @@ class Holder:
     def on_ping(self, reply_to: str, *, is_full: bool) -> None:
         self._silent_caller_addresses.discard(reply_to)
         pong = frames.Pong(service=self._sender.service, inbox=self._sender.inbox, is_full=is_full)
-        self.peers.send_reply(reply_to, encode(pong))
+        self.record_sender.send_reply(reply_to, encode(pong))
 
     def on_frame(self, frame: frames.CallFrame, origin: Origin) -> None:
         """Handle a caller's grant, reset or stream frame, unless it is forged or meant for another instance."""
@@ -362,7 +362,7 @@ class Holder:
         if hold is not None:
             hold.reply_to = origin.reply_to  # the caller may have reconnected
             if hold.stream is not None:
-                hold.stream.set_peer((REPLIES_EXCHANGE, hold.reply_to))
+                hold.stream.set_remote((REPLIES_EXCHANGE, hold.reply_to))
                 hold.stream.on_frame(frame)
             elif isinstance(frame, frames.Reset):
                 hold.on_reset()
@@ -381,7 +381,7 @@ class Holder:
             hold = self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None
             claim.hold_future.set_result(hold)
         if decision is GrantDecision.RUNNING:
-            self.peers.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            self.record_sender.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         elif decision is GrantDecision.RETURN:
             # The call never arrived, or its copy was dropped. The ledger now keeps it from starting later.
             self.return_call(self._start(key, origin, noop), ReturnReason.LOST)
@@ -393,25 +393,27 @@ class Holder:
         kept = self._kept_replies.get(key)
         now = self._clock.monotonic()
         if now < self._evicted_in_transit.get(key, -math.inf) + IN_TRANSIT_SECONDS:
-            self.peers.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            self.record_sender.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
             return
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
-            self.peers.send_reply(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
+            self.record_sender.send_reply(
+                reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False))
+            )
             return
         may_be_in_transit = kept.reply_to == reply_to and now < kept.sent_at + IN_TRANSIT_SECONDS
         if may_be_in_transit and not kept.is_return:  # a `Return` is as small as the frame that would replace it
-            self.peers.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            self.record_sender.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         else:
             kept.reply_to = reply_to
             kept.sent_at = now
-            self.peers.send_reply(reply_to, kept.record)
+            self.record_sender.send_reply(reply_to, kept.record)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send_room(self, reply_to: str, count: int, *, is_spare: bool) -> None:
         """Invite a caller to send `count` of the calls that are waiting there."""
         room = frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count, is_spare=is_spare)
-        self.peers.send_reply(reply_to, encode(room))
+        self.record_sender.send_reply(reply_to, encode(room))
 
     def _get_address(self, number: int) -> CallAddress:
         return CallAddress(service=self._sender.service, inbox=self._sender.inbox, number=number)

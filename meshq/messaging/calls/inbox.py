@@ -40,8 +40,8 @@ from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.balancer import UNREACHABLE_SECONDS, Balancer, Target
-from meshq.messaging.calls.peers import PeerAddress, PeerSender
 from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
+from meshq.messaging.calls.record_sender import RecordSender, RemoteAddress
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
 from meshq.messaging.calls.table import CallTable
 from meshq.messaging.sender import Sender
@@ -95,7 +95,7 @@ class Inbox:
         self._metrics = sender.metrics
         self._calls = calls
         self._balancer = balancer
-        self.peers = PeerSender(sender, is_caller=True)
+        self.record_sender = RecordSender(sender, is_caller=True)
         self.endpoint = StreamEndpoint(
             sender.broker,
             sender.clock,
@@ -157,13 +157,13 @@ class Inbox:
 
     @property
     def can_send_frames(self) -> bool:
-        return self._sender.has_broker and not self.peers.is_blocked
+        return self._sender.has_broker and not self.record_sender.is_blocked
 
     def send_frame(self, to: Target | CallAddress, frame: frames.Frame) -> None:
         routing_key = inbox_routing_key(to.service, to.inbox)
         return_id = format_return_id(to.service, to.inbox)
         needs_broker = isinstance(frame, frames.Reset)  # no probe follows a cancellation
-        self.peers.send(PeerAddress(CALLS_EXCHANGE, routing_key, return_id, needs_broker), encode(frame))
+        self.record_sender.send(RemoteAddress(CALLS_EXCHANGE, routing_key, return_id, needs_broker), encode(frame))
 
     def send_reset(self, call_id: str, address: CallAddress) -> None:
         """Make an instance drop or cancel a call."""
@@ -302,8 +302,8 @@ class Inbox:
         body = call.app_request.stream
         if not call.app_request.accepts_stream or (isinstance(frame, frames.Ack) and body is None):
             return
-        peer = CALLS_EXCHANGE, inbox_routing_key(call.service, frame.address.inbox)
-        stream = self.endpoint.open(call.id, frame.address, peer)
+        remote = CALLS_EXCHANGE, inbox_routing_key(call.service, frame.address.inbox)
+        stream = self.endpoint.open(call.id, frame.address, remote)
         self.streams[call.id] = stream
         stream.is_open_ended = call.is_open_ended
         stream.call_timeout_ms = call.timeout_ms

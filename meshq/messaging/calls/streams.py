@@ -39,7 +39,7 @@ MAX_BATCH_FRAMES = 200
 BULK_FRAME_BYTES = 16 * 1024
 """A frame of this size or more is acknowledged immediately, and counts toward `MAX_BULK_IN_TRANSIT_BYTES`."""
 MAX_BULK_IN_TRANSIT_BYTES = 2**20
-"""The maximum unacknowledged bulk data for one peer, over all streams. A small message waits behind no more than this."""
+"""The maximum unacknowledged bulk data per remote end, over all streams. A small message waits behind at most this."""
 MIN_WINDOW_BYTES = 64 * 1024
 """The initial size of a stream's window: how much may be sent beyond what the reader has read."""
 MAX_WINDOW_BYTES = 2**20
@@ -57,8 +57,8 @@ Timeouts are counted in ticks, so that they do not expire because this process w
 """
 KEEPALIVE_TICKS = 4
 RETRANSMIT_TICKS = 4
-PEER_TIMEOUT_TICKS = 20
-"""10 s: longer than a peer usually needs to leave a failed broker node and reach another."""
+REMOTE_TIMEOUT_TICKS = 20
+"""10 s: longer than a remote end usually needs to leave a failed broker node and reach another."""
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
 """The reason of a reset that is a cancellation, as opposed to a failure."""
@@ -66,7 +66,7 @@ CALLER_GONE = "the caller is no longer waiting for the response"
 _COMPLETED = ""
 """The reason with which a stream closes after the whole response has been transferred."""
 
-Peer = tuple[str, str]
+Remote = tuple[str, str]
 """The exchange and routing key that lead to the other sidecar's reply queue."""
 
 
@@ -91,10 +91,10 @@ class Stream:
 
     summary: StreamSummary
 
-    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: CallAddress, peer: Peer) -> None:
+    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: CallAddress, remote: Remote) -> None:
         self.id = call_id
         self.address = address
-        self.peer = peer
+        self.remote = remote
         self.on_head: Callable[[frames.Head], None] = noop
         self.on_close: Callable[[str], None] = noop
         self.is_closed = False
@@ -109,7 +109,7 @@ class Stream:
         self._ticks_awaiting_ack = 0
 
         self._outgoing_body: BodyStream | None = None
-        self._credit_from_peer = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
+        self._credit_from_remote = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
         """A response may start at once, and a request body only when it is asked for."""
         self._next_sequence = 0
         self._acked_count = 0
@@ -125,7 +125,7 @@ class Stream:
         self._max_incoming_bytes: int | None = None
         self._collected_body_reservation: MemoryReservation | None = None
         self._received_count = 0
-        self._credit_to_peer = MIN_WINDOW_BYTES if endpoint.is_caller else 0
+        self._credit_to_remote = MIN_WINDOW_BYTES if endpoint.is_caller else 0
         self._credit_granted_at = self.last_progress_at
         self._window_bytes = MIN_WINDOW_BYTES
         self._owes_ack = False
@@ -150,7 +150,7 @@ class Stream:
         self.send_body(body)
 
     def send_body(self, body: BodyStream) -> None:
-        """Send `body`. It is started once the peer has granted credit, and cancelled if the stream closes first."""
+        """Send `body`. It starts once the remote end grants credit, and is cancelled if the stream closes first."""
         self._outgoing_body = body
         if not (self._endpoint.is_caller and body.is_whole):  # the client's connection has reserved that memory
             self._endpoint.memory.charge(body)
@@ -160,7 +160,7 @@ class Stream:
             self._start_outgoing_body()
 
     def receive_body(self, body: BodyStream, max_bytes: int | None = None) -> None:
-        """Write the peer's data to `body`. It is aborted if the stream closes first, or if it exceeds `max_bytes`."""
+        """Write the remote end's data to `body`. It is aborted if the stream closes first or it exceeds `max_bytes`."""
         self._max_incoming_bytes = max_bytes
         self._endpoint.memory.charge(body)
         self._incoming_body = body
@@ -171,29 +171,29 @@ class Stream:
             self._grant_credit()
 
     def collect_body(self, length: int) -> BodyStream:
-        """Let the peer send its whole body at once, and return the buffer, which is complete when the stream closes."""
+        """Let the remote end send its whole body at once. The returned buffer is complete when the stream closes."""
         self._collected_body_reservation = MemoryReservation(self._endpoint.memory, length)
         self._incoming_body = BodyStream(length)
-        self._credit_to_peer = length
+        self._credit_to_remote = length
         self._request_immediate_ack()
         return self._incoming_body
 
-    def set_peer(self, peer: Peer) -> None:
+    def set_remote(self, remote: Remote) -> None:
         """Continue at the new address of a caller that has reconnected."""
-        if peer != self.peer and not self.is_closed:
+        if remote != self.remote and not self.is_closed:
             self._retransmit()
-            self.peer = peer
+            self.remote = remote
 
     def reset(self, reason: str) -> None:
         """End the call on both sides."""
         if not self.is_closed:
             error = reason[: frames.MAX_ERROR_LENGTH]
             reset = frames.Reset(id=self.id, address=self.address, from_caller=self._endpoint.is_caller, error=error)
-            self._endpoint.send(self.peer, reset)
+            self._endpoint.send(self.remote, reset)
             self._close(reason)
 
     def on_frame(self, frame: frames.CallFrame) -> None:
-        """Handle a frame whose sender has been authenticated as the peer."""
+        """Handle a frame whose sender has been authenticated as the remote end."""
         if self.is_closed:
             return
         self._ticks_since_received = 0
@@ -239,7 +239,7 @@ class Stream:
 
     def _on_data(self, body: BodyStream, data: bytes) -> None:
         total_bytes = body.written_bytes + len(data)
-        if total_bytes > self._credit_to_peer:
+        if total_bytes > self._credit_to_remote:
             self.reset("the other sidecar sent more data than its credit allows")
         elif self._max_incoming_bytes is not None and total_bytes > self._max_incoming_bytes:
             body.abort(BODY_TOO_LARGE_ERROR)
@@ -256,7 +256,7 @@ class Stream:
         if (
             body is None
             or body.is_closed
-            or self._credit_to_peer - body.read_bytes > self._window_bytes // divisor // 2
+            or self._credit_to_remote - body.read_bytes > self._window_bytes // divisor // 2
         ):
             return
         now = endpoint.clock.monotonic()
@@ -264,7 +264,7 @@ class Stream:
             self._set_window(max(MIN_WINDOW_BYTES, self._window_bytes // 2))
         elif body.read_bytes and endpoint.window_growth_bytes + self._window_bytes <= endpoint.max_window_growth_bytes:
             self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window_bytes))
-        self._credit_to_peer = max(self._credit_to_peer, body.read_bytes + self._window_bytes // divisor)
+        self._credit_to_remote = max(self._credit_to_remote, body.read_bytes + self._window_bytes // divisor)
         self._credit_granted_at = now
         self.last_progress_at = now
         self._request_immediate_ack()
@@ -286,9 +286,9 @@ class Stream:
             address=self.address,
             from_caller=self._endpoint.is_caller,
             received_count=self._received_count,
-            credit=self._credit_to_peer,
+            credit=self._credit_to_remote,
         )
-        self._endpoint.send(self.peer, ack)
+        self._endpoint.send(self.remote, ack)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -297,7 +297,7 @@ class Stream:
             self._endpoint.wake(self)
 
     def _start_outgoing_body(self) -> None:
-        if self._outgoing_body is not None and self._credit_from_peer and not self._outgoing_body.is_started:
+        if self._outgoing_body is not None and self._credit_from_remote and not self._outgoing_body.is_started:
             self._outgoing_body.start(self._wake)
 
     def _on_ack(self, received_count: int, credit: int) -> None:
@@ -318,8 +318,8 @@ class Stream:
         if is_body_delivered and not self._endpoint.is_caller:
             self._close(_COMPLETED)
             return
-        if credit > self._credit_from_peer:
-            self._credit_from_peer = credit
+        if credit > self._credit_from_remote:
+            self._credit_from_remote = credit
             self.last_progress_at = self._endpoint.clock.monotonic()
             self._start_outgoing_body()
         self._wake()
@@ -378,11 +378,11 @@ class Stream:
         return _NextFrame.BULK if size >= BULK_FRAME_BYTES else _NextFrame.SMALL
 
     def _get_sendable_bytes(self, body: BodyStream) -> int:
-        # The credit alone is no limit on memory, because a peer can grant any amount and acknowledge nothing.
+        # The credit alone is no limit on memory, because a remote end can grant any amount and acknowledge nothing.
         endpoint = self._endpoint
         limit = MIN_WINDOW_BYTES if endpoint.memory.is_low else 2 * MAX_WINDOW_BYTES
         room = max(0, limit - self._retained.size)
-        return min(body.buffered_bytes, self._credit_from_peer - body.read_bytes, room, endpoint.max_frame_bytes)
+        return min(body.buffered_bytes, self._credit_from_remote - body.read_bytes, room, endpoint.max_frame_bytes)
 
     def send_next_frame(self) -> None:
         """Send one frame: the oldest unsent one, or else a new one from the outgoing body."""
@@ -406,18 +406,18 @@ class Stream:
             self._unacked_frames.append(encoded_frame)
             if len(encoded_frame) >= BULK_FRAME_BYTES:
                 self._adjust_bulk_in_transit(len(encoded_frame))
-            self._endpoint.send_encoded(self.peer, encoded_frame)
+            self._endpoint.send_encoded(self.remote, encoded_frame)
 
     def _adjust_bulk_in_transit(self, delta_bytes: int) -> None:
         self._bulk_in_transit += delta_bytes
-        self._endpoint.adjust_bulk_in_transit(self.peer, delta_bytes)
+        self._endpoint.adjust_bulk_in_transit(self.remote, delta_bytes)
 
     def on_connection_changed(self) -> None:
         self._ticks_since_received = 0
         self._retransmit()
 
     def _retransmit(self) -> None:
-        """Send again everything that the peer may have missed."""
+        """Send again everything that the remote end may have missed."""
         self._unsent_frames.extendleft(reversed(self._unacked_frames))
         self._release_unacked_frames()
         self._ticks_awaiting_ack = 0
@@ -440,9 +440,9 @@ class Stream:
 
     @property
     def is_live(self) -> bool:
-        """Whether a lost peer must be noticed quickly: partway through a response, or through a body of unknown length.
+        """Whether a lost remote end must be noticed quickly: partway through a response or a body of unknown length.
 
-        Otherwise the call must survive what an unstreamed call survives, and a silent peer may be waiting for the
+        Otherwise the call must survive what an unstreamed call survives, and a silent remote end may be waiting for the
         broker. The caller's probes detect a lost holder.
         """
         incoming = self._incoming_body
@@ -463,7 +463,7 @@ class Stream:
         default_idle_timeout = math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS
         idle_timeout = self._endpoint.idle_timeout or default_idle_timeout
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
-        timeout_ticks = PEER_TIMEOUT_TICKS if self.is_live else self.max_wait_ticks
+        timeout_ticks = REMOTE_TIMEOUT_TICKS if self.is_live else self.max_wait_ticks
         if self._ticks_since_received > timeout_ticks:
             self.time_out(f"the other sidecar has been silent for {timeout_ticks * TICK_SECONDS:g} s")
         elif awaits_data and now - self.last_progress_at >= idle_timeout:
@@ -568,10 +568,10 @@ class StreamEndpoint:
         self._find_denial = find_denial
         self._streams: dict[Stream, None] = {}
         self._woken_streams: dict[Stream, None] = {}
-        self._bulk_queues: dict[Peer, dict[Stream, None]] = {}
+        self._bulk_queues: dict[Remote, dict[Stream, None]] = {}
         """The streams whose next frame is a bulk frame, in the order in which they may send it."""
-        self._bulk_in_transit: Counter[Peer] = Counter()
-        self._batcher: Batcher[Peer, bytes] = Batcher(self._enqueue_batch, MAX_BATCH_FRAMES)
+        self._bulk_in_transit: Counter[Remote] = Counter()
+        self._batcher: Batcher[Remote, bytes] = Batcher(self._enqueue_batch, MAX_BATCH_FRAMES)
         self._unsent_publications: deque[Publication] = deque()
         """Messages that wait for the next flush, or for room in the broker connection's write buffer."""
         self._is_flush_scheduled = False
@@ -605,16 +605,16 @@ class StreamEndpoint:
     def __len__(self) -> int:
         return len(self._streams)
 
-    def open(self, call_id: str, address: CallAddress, peer: Peer) -> Stream:
-        stream = Stream(self, call_id, address, peer)
+    def open(self, call_id: str, address: CallAddress, remote: Remote) -> Stream:
+        stream = Stream(self, call_id, address, remote)
         self._streams[stream] = None
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
         return stream
 
-    def send(self, peer: Peer, frame: frames.Frame) -> None:
+    def send(self, remote: Remote, frame: frames.Frame) -> None:
         """Send a frame at the end of this event-loop iteration. It is lost if the broker is unavailable."""
-        self.send_encoded(peer, encode(frame))
+        self.send_encoded(remote, encode(frame))
 
     def reset_all(self, reason: str) -> None:
         """Reset every stream, and hand the resets to the broker connection."""
@@ -631,23 +631,23 @@ class StreamEndpoint:
             return MAX_FRAME_BYTES
         return max(1, min(MAX_FRAME_BYTES, max_message_bytes - FRAME_OVERHEAD_BYTES))
 
-    def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
+    def send_encoded(self, remote: Remote, encoded_frame: bytes) -> None:
         self._schedule_flush()  # before the batcher's own flush, so that the streams' frames join this batch
-        self._batcher.add(peer, encoded_frame, len(encoded_frame))
+        self._batcher.add(remote, encoded_frame, len(encoded_frame))
 
     def wake(self, stream: Stream) -> None:
         self._woken_streams[stream] = None
         self._schedule_flush()
 
-    def adjust_bulk_in_transit(self, peer: Peer, delta_bytes: int) -> None:
-        self._bulk_in_transit[peer] += delta_bytes
-        if not self._bulk_in_transit[peer]:
-            del self._bulk_in_transit[peer]
-        if delta_bytes < 0 and peer in self._bulk_queues:
+    def adjust_bulk_in_transit(self, remote: Remote, delta_bytes: int) -> None:
+        self._bulk_in_transit[remote] += delta_bytes
+        if not self._bulk_in_transit[remote]:
+            del self._bulk_in_transit[remote]
+        if delta_bytes < 0 and remote in self._bulk_queues:
             self._schedule_flush()
 
     def remove_from_bulk_queue(self, stream: Stream) -> None:
-        self._bulk_queues.get(stream.peer, {}).pop(stream, None)
+        self._bulk_queues.get(stream.remote, {}).pop(stream, None)
 
     def remove(self, stream: Stream) -> None:
         del self._streams[stream]
@@ -671,8 +671,8 @@ class StreamEndpoint:
         self._batcher.flush()
         self._publish_unsent()
 
-    def _enqueue_batch(self, peer: Peer, encoded_frames: list[bytes]) -> None:
-        exchange, key = peer
+    def _enqueue_batch(self, remote: Remote, encoded_frames: list[bytes]) -> None:
+        exchange, key = remote
         if self._own_address and self._find_denial(exchange, key) is None:
             reply_to = self._own_address if self.is_caller else ""
             self._unsent_publications.append(
@@ -687,7 +687,7 @@ class StreamEndpoint:
             )
 
     def _collect_frames(self) -> None:
-        """Move frames to the batcher: all small ones, and bulk frames round-robin as far as each peer has room."""
+        """Move frames to the batcher: all small ones, and bulk frames round-robin while each remote end has room."""
         while True:
             while self._woken_streams:
                 woken_streams = self._woken_streams
@@ -695,11 +695,11 @@ class StreamEndpoint:
                 for stream in woken_streams:
                     is_bulk_next = stream.send_small_frames()
                     if is_bulk_next:
-                        self._bulk_queues.setdefault(stream.peer, {})[stream] = None
-            for peer, queue in list(self._bulk_queues.items()):
+                        self._bulk_queues.setdefault(stream.remote, {})[stream] = None
+            for remote, queue in list(self._bulk_queues.items()):
                 if not queue:
-                    del self._bulk_queues[peer]
-                elif self._bulk_in_transit[peer] < MAX_BULK_IN_TRANSIT_BYTES:
+                    del self._bulk_queues[remote]
+                elif self._bulk_in_transit[remote] < MAX_BULK_IN_TRANSIT_BYTES:
                     stream = next(iter(queue))
                     del queue[stream]
                     stream.send_next_frame()

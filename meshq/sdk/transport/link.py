@@ -146,13 +146,13 @@ class LinkConnection(asyncio.Protocol):
     @property
     def is_usable(self) -> bool:
         """Whether new requests can be sent. Stays True after `stop_accepting`, so handlers can still make calls."""
-        return self._link is not None and not self._link.is_peer_draining
+        return self._link is not None and not self._link.is_remote_draining
 
     async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         assert self._link is not None
         if upload is not None:
             # `Upload.send` attaches the body to the request, and calls this method again without `upload`.
-            return await upload.send(partial(self.request, timeout=timeout), request, self._link.peer_max_body)
+            return await upload.send(partial(self.request, timeout=timeout), request, self._link.remote_max_body)
         future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
         cancel_request = self._link.request(request, timeout, partial(_resolve_future, future))
         try:

@@ -25,9 +25,9 @@ class UncountedTraffic:
 
     def check(self, app_ports: Collection[int]) -> bool:
         """Update the monitoring hosts, and return whether the app has or recently had a direct client."""
-        app_peers, admin_peers = self._read_peers(app_ports)
-        self._add_monitoring_hosts(admin_peers)
-        connected_clients = app_peers - self._monitoring_hosts
+        app_clients, admin_clients = self._read_clients(app_ports)
+        self._add_monitoring_hosts(admin_clients)
+        connected_clients = app_clients - self._monitoring_hosts
         if connected_clients:
             return True
         return any(rules.had_recent_connection(port) for port in app_ports)
@@ -37,10 +37,10 @@ class UncountedTraffic:
             if len(self._monitoring_hosts) < MAX_MONITORING_HOSTS:
                 self._monitoring_hosts.add(address)
 
-    def _read_peers(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
+    def _read_clients(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
         """Return the IP addresses of the other hosts that are connected to the app, and of those on the admin port."""
-        app_peers = set[str]()
-        admin_peers = set[str]()
+        app_clients = set[str]()
+        admin_clients = set[str]()
         own_hosts = set[str]()
         for tcp_socket in rules.iter_tcp_sockets():
             local_host_hex, local_port_hex = tcp_socket.local.split(":")
@@ -51,9 +51,11 @@ class UncountedTraffic:
                 continue
             local_port = int(local_port_hex, 16)
             if local_port == self._admin_port:
-                admin_peers.add(remote_host_hex)
+                admin_clients.add(remote_host_hex)
             elif local_port in app_ports and tcp_socket.state not in rules.CLOSED_BY_PEER:  # as a test connection is
-                app_peers.add(remote_host_hex)
+                app_clients.add(remote_host_hex)
                 own_hosts.add(local_host_hex)
         sidecar_addresses = {get_delivery_source(rules.parse_address(host)) for host in own_hosts}
-        return set(map(rules.parse_address, app_peers)) - sidecar_addresses, set(map(rules.parse_address, admin_peers))
+        return set(map(rules.parse_address, app_clients)) - sidecar_addresses, set(
+            map(rules.parse_address, admin_clients)
+        )

@@ -20,10 +20,10 @@ from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.outages import RecordOutages
-from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.settlement import Settlement
+from meshq_sidecar.inbound.siblings import Siblings
 from meshq_sidecar.inbound.telemetry import Telemetry
 
 
@@ -42,7 +42,7 @@ class InboundContext:
     verifies_callers: bool
     """Whether each service has a broker user with its own name, so that the broker authenticates senders."""
     policy: InboundPolicy
-    peers: Peers
+    siblings: Siblings
     set_consumer_status: Callable[[ConsumerStatus], None]
     releases: ReleaseRouter
     admission: Admission

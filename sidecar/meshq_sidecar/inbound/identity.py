@@ -50,7 +50,7 @@ class SenderIdentity(NamedTuple):
         return _authorize_reply_to(self, reply_to)
 
 
-@lru_cache(maxsize=1024)  # each peer sends the same address with every message
+@lru_cache(maxsize=1024)  # each sender uses the same address with every message
 def _authorize_reply_to(sender: SenderIdentity, reply_to: str) -> str:
     if not (reply_to and sender.name and sender.accepts_replies):
         return ""

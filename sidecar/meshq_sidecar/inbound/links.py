@@ -71,7 +71,7 @@ class LinkPool:
         """Whether requests that match no link handler are sent to the app's HTTP port."""
         if self._http_client is None:
             return False
-        return any(link.peer_hello is not None and link.peer_hello.port for link in self._serving_links)
+        return any(link.remote_hello is not None and link.remote_hello.port for link in self._serving_links)
 
     @property
     def has_open_requests(self) -> bool:
@@ -115,7 +115,7 @@ class LinkPool:
 
     def _on_hello(self, link: Link) -> None:
         """Start to use a link if its first frame announces that the app has handlers."""
-        if link.peer_hello is not None and link.peer_hello.serves:
+        if link.remote_hello is not None and link.remote_hello.serves:
             self._serving_links.append(link)
             if len(self._serving_links) == 1:
                 self._serving_since = asyncio.get_running_loop().time()

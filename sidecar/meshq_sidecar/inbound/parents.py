@@ -106,7 +106,7 @@ class Parents:
             return False
         service = self._snapshot.services.get(identity.service)
         instances = () if service is None else service.get_instances(child.major)
-        if any(peer.state is InstanceState.READY and peer.id != identity.instance for peer in instances):
+        if any(sibling.state is InstanceState.READY and sibling.id != identity.instance for sibling in instances):
             return False
         try:
             record = await self._context.store.get_job(child.service, identity.service, child.id)

@@ -87,8 +87,8 @@ class Receiver:
         instances = None if snapshot.stale else snapshot.get_instances(self._context.identity.service)
         if has_changed or instances is None or instances != self._instances:
             self._instances = instances
-            self._context.releases.on_peers_change()
-            self.admission.circuit_breaker.on_peers_change()
+            self._context.releases.on_siblings_change()
+            self.admission.circuit_breaker.on_siblings_change()
             self.consumers.reconcile()
             self.calls.reconcile()
 

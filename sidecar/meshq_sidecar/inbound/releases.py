@@ -24,8 +24,8 @@ from meshq.core.traffic.eligibility import HEAVIER, generate_draws, get_side, ha
 from meshq.interfaces import Clock, Metrics
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
-from meshq_sidecar.inbound.peers import Peers, QueuePeers
 from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.siblings import QueueSiblings, Siblings
 
 SELECTOR_WAIT_SECONDS = 600
 """How long jobs wait for an instance that satisfies their selector, while the registry has none."""
@@ -38,9 +38,9 @@ class ReleaseRouter:
     """Decides which queues this instance may consume, and passes on the messages that it may not take."""
 
     def __init__(
-        self, peers: Peers, instance_id: str, clock: Clock, metrics: Metrics, counters: InboundCounters
+        self, siblings: Siblings, instance_id: str, clock: Clock, metrics: Metrics, counters: InboundCounters
     ) -> None:
-        self._peers = peers
+        self._siblings = siblings
         self._draws = generate_draws(instance_id.encode())
         self._clock = clock
         self._metrics = metrics
@@ -52,60 +52,65 @@ class ReleaseRouter:
 
     def has_share(self, source: QueueSource) -> bool:
         """Return whether the split gives this instance any of the queue's messages."""
-        if not self._peers.split:
+        if not self._siblings.split:
             return True
-        peers = self._peers.get(source)
-        return peers.may_take(selector=None, side=peers.own_side)
+        siblings = self._siblings.get(source)
+        return siblings.may_take(selector=None, side=siblings.own_side)
 
     def may_consume(self, source: QueueSource) -> bool:
-        if not self._peers.split or source.holds_results or source.holds_callbacks or is_broadcast_queue(source.queue):
+        if (
+            not self._siblings.split
+            or source.holds_results
+            or source.holds_callbacks
+            or is_broadcast_queue(source.queue)
+        ):
             return True
-        peers = self._peers.get(source)
+        siblings = self._siblings.get(source)
         if source.queue in source.split_queues:
             side = source.split_queues.index(source.queue)
             # A subset with weight 0 still takes the jobs that select it.
-            return side == peers.own_side or peers.may_take(selector=None, side=side)
-        return self._can_pass_on(source) or peers.may_take(selector=None, side=HEAVIER)
+            return side == siblings.own_side or siblings.may_take(selector=None, side=side)
+        return self._can_pass_on(source) or siblings.may_take(selector=None, side=HEAVIER)
 
     def _can_pass_on(self, source: QueueSource) -> bool:
         return source.holds_jobs if source.ordered else source.split_queues in self.declared_split_queues
 
-    def on_peers_change(self) -> None:
+    def on_siblings_change(self) -> None:
         for source, selector in list(self._unmatched_since):
-            if any(selector.matches(peer.version) for peer in self._peers.get(source).instances):
+            if any(selector.matches(sibling.version) for sibling in self._siblings.get(source).instances):
                 del self._unmatched_since[source, selector]
 
     def route(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """The layer that passes on a message for other instances. This does not count as an attempt."""
-        is_split = self._peers.split and self._can_pass_on(message.source)
+        is_split = self._siblings.split and self._can_pass_on(message.source)
         if message.selector is None and not is_split:
             return inner(message)
-        peers = self._peers.get(message.source)
+        siblings = self._siblings.get(message.source)
         side = self._assign_side(message)
-        if peers.may_take(message.selector, side):
+        if siblings.may_take(message.selector, side):
             return inner(message)
-        return end_early(self._pass_on(message, peers, side))
+        return end_early(self._pass_on(message, siblings, side))
 
     def _assign_side(self, message: Message) -> int:
         source = message.source
         if source.ordered:
             return HEAVIER
-        sticky_header = self._peers.sticky_header
+        sticky_header = self._siblings.sticky_header
         sticky_value = get_header(message.request.headers, sticky_header.encode()) if sticky_header else None
         if sticky_value:
-            return pick_side(self._peers.split, hash_key(sticky_value))
+            return pick_side(self._siblings.split, hash_key(sticky_value))
         if source.queue in source.split_queues:
             return source.split_queues.index(source.queue)
         # A retry draws again, so a broken canary rarely gets all attempts of a message.
-        return pick_side(self._peers.split, next(self._draws))
+        return pick_side(self._siblings.split, next(self._draws))
 
-    def _pass_on(self, message: Message, peers: QueuePeers, side: int) -> Attempt:
+    def _pass_on(self, message: Message, siblings: QueueSiblings, side: int) -> Attempt:
         """Decide where a message goes that this instance may not take. Dead-letter it if no instance ever matches."""
         request = message.request
         source = message.source
         selector = message.selector
-        takers = [peer for peer in peers.instances if peers.eligibility.may_take(peer, selector, side)]
-        if selector is not None and not takers and not peers.is_stale and self._has_waited_enough(source, selector):
+        takers = [sibling for sibling in siblings.instances if siblings.eligibility.may_take(sibling, selector, side)]
+        if selector is not None and not takers and not siblings.is_stale and self._has_waited_enough(source, selector):
             detail = f"no instance has satisfied {selector.text!r} for {SELECTOR_WAIT_SECONDS // 60} minutes"
             decision = SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail)
             return Attempt(request, decision, started_at=self._clock.monotonic())
@@ -115,7 +120,7 @@ class ReleaseRouter:
         if source.holds_jobs:  # otherwise the autoscaler would count the forwarded job as a new arrival
             self._counters.record_requeue(source.topic)
         # Each instance gets a chance before the message is slowed down, by one second per round.
-        completed_rounds = request.selector_misses // max(2, len(peers.instances))
+        completed_rounds = request.selector_misses // max(2, len(siblings.instances))
         delay_seconds = min(completed_rounds, DEFERRAL_SECONDS)
         if delay_seconds:
             # The broker serves its consumers in turn, so messages that return in step could keep missing theirs.
@@ -134,11 +139,11 @@ class ReleaseRouter:
         return now - since >= SELECTOR_WAIT_SECONDS
 
     def _choose_queue(self, message: Message, takers: list[Instance]) -> str:
-        split = self._peers.split
+        split = self._siblings.split
         source = message.source
         if not split or not self._can_pass_on(source):
             return _MAIN_QUEUE
-        sides = {get_side(split, peer) for peer in takers if peer.state is InstanceState.READY}
+        sides = {get_side(split, sibling) for sibling in takers if sibling.state is InstanceState.READY}
         if len(sides) == 1:
             return source.split_queues[sides.pop()]
         # Without a selector, no instance with a weight is ready. The first one will consume the heavier side's queue.

@@ -132,7 +132,7 @@ class ResultWriter:
 
         All results share one deadline. With one each, forged results could keep the consumer's prefetch full.
         """
-        revision = self._context.peers.stale_revision
+        revision = self._context.siblings.stale_revision
         now = self._context.clock.monotonic()
         if revision != self._key_wait_revision:
             self._key_wait_revision = revision

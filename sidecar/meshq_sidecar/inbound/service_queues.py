@@ -23,8 +23,8 @@ from meshq.core.protocol.declarations import (
 from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.queue_depths import NO_QUEUE
 from meshq_sidecar.inbound.consumers.manager import DurableConsumers
-from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.siblings import Siblings
 
 logger = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ class ServiceQueues:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def report_depths(
-        self, registry: Registry, store: Store, instance: str, peers: Peers, serving: asyncio.Event
+        self, registry: Registry, store: Store, instance: str, siblings: Siblings, serving: asyncio.Event
     ) -> None:
         """Report the served topics' queue depths, if callers cannot query them (see `meshq.messaging.queue_depths`)."""
         await serving.wait()
@@ -134,7 +134,7 @@ class ServiceQueues:
             await state_changed.wait()
             state_changed.clear()
         while True:
-            if self.broker.state.can_consume and peers.is_candidate():
+            if self.broker.state.can_consume and siblings.is_candidate():
                 await self._report_depths_once(registry, store, instance)
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
 

@@ -52,7 +52,7 @@ class WaitingJobMonitor:
                     await self._fetch_cancelled_parents()
                 if self._cancelled_parent_ids:
                     await self._cancel_children()
-            if self._context.policy.limits and self._context.peers.is_candidate():
+            if self._context.policy.limits and self._context.siblings.is_candidate():
                 with suppress(RegistryUnavailableError, StoreUnavailableError):
                     await self._report_limited_jobs(registry)
 
@@ -66,7 +66,7 @@ class WaitingJobMonitor:
     def _is_check_due(self) -> bool:
         now = self._context.clock.monotonic()
         is_active = now < self._jobs.last_active_at + IDLE_AFTER_SECONDS
-        return is_active or (now >= self._found_none_at + IDLE_CHECK_SECONDS and self._context.peers.is_candidate())
+        return is_active or (now >= self._found_none_at + IDLE_CHECK_SECONDS and self._context.siblings.is_candidate())
 
     async def _fetch_cancelled_parents(self) -> None:
         async def add_if_cancelled(caller: str, job_id: str) -> None:

@@ -179,7 +179,7 @@ class Membership:
             snapshot = await look_up()
             if snapshot is not None and self.policy_unknown_event.is_set():
                 logger.info("using the route policy from a route lookup until the registry provides one")
-                self.watcher.adopt_peer_policy(snapshot)
+                self.watcher.adopt_looked_up_policy(snapshot)
                 if not self.watcher.has_snapshot:
                     self.on_snapshot(snapshot)
             if self.policy_unknown_event.is_set():

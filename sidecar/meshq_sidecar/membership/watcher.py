@@ -124,10 +124,10 @@ class RegistryWatcher:
         """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
-    def adopt_peer_policy(self, snapshot: Snapshot) -> None:
-        """Use the route policy and pauses from a peer's snapshot until the registry has its own.
+    def adopt_looked_up_policy(self, snapshot: Snapshot) -> None:
+        """Use the route policy and pauses from another process's snapshot until the registry has its own.
 
-        They get the oldest timestamp, so that a compromised peer cannot override the operator's records.
+        They get the oldest timestamp, so that a compromised sender cannot override the operator's records.
         """
         own = snapshot.select_service(self._own_service)
         pauses = {

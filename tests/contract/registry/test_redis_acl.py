@@ -410,7 +410,7 @@ async def test_flood_of_fake_service_names_does_not_hide_real_services(users: Se
                 assert (await retry_on_timeout(control.snapshot)).services.keys() == {"orders"}
 
 
-@pytest.mark.long  # a hostile peer that writes 100 MB
+@pytest.mark.long  # a hostile service that writes 100 MB
 async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(users: ServiceUsers) -> None:
     keys, large = RegistryKeys(MESH), b"x" * 20 * MIB
     inst, lease, _, _, _, about, unlogged, reports, _ = keys.service_keys("evil")

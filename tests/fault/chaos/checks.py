@@ -178,7 +178,7 @@ def _has_reached(history: History, call: Request, fault: Fault) -> bool:
 
 
 def check_failing_instance(history: History) -> Iterator[Finding]:
-    """It takes its full share, about 30%, only while neither of its peers is known to be healthy."""
+    """It takes its full share, about 30%, only while neither of its siblings is known to be healthy."""
     requests = [request for request in history.list_requests("job", "event") if request.sender.service == "orders"]
     pods = [attempt.pod for request in requests for attempt in history.attempts_by_request[request.id]]
     if not 0 < pods.count(FAILING_POD) < 0.15 * len(pods):

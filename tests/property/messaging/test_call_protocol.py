@@ -180,7 +180,7 @@ async def check_slots_are_free(harness: Harness, scenario: Scenario) -> None:
     for instance in instances:
         instance.app.handler = None
     await harness.set_route("orders", outlierDetection=False)  # an ejected instance would get only one probe
-    await asyncio.sleep(12)  # the timeout of a stream whose peer is silent
+    await asyncio.sleep(12)  # the timeout of a stream whose remote end is silent
     for pod in scenario.callers + instances:
         assert [name for name in IDLE_GAUGES if await pod.metric(f"meshq_{name}")] == []
     for _ in range(len(instances) * CONCURRENCY + 1):

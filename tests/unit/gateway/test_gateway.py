@@ -18,7 +18,7 @@ import trustme
 from meshq.core.http import HttpResponse, get_header
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import LoadedConfig
-from meshq.gateway.forwarded_headers import Peer
+from meshq.gateway.forwarded_headers import RemoteEnd
 from meshq.gateway.listeners import GatewayListeners, PortSpec
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
@@ -133,19 +133,19 @@ async def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redire
         assert b"nobody" not in absent.body
 
 
-def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> None:
+def test_gateway_accepts_a_connection_whose_remote_address_is_unavailable() -> None:
     """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
-    peers: list[Peer] = []
+    remotes: list[RemoteEnd] = []
 
-    def create_handler(port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
-        peers.append(peer)
+    def create_handler(port: int, remote: RemoteEnd) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
+        remotes.append(remote)
         return echo, lambda _, response: response, lambda _: False
 
     sources = LoadedConfig(Path(), parse_config("routes: [{rules: [{backendRefs: [orders]}]}]"))
     GatewayListeners([], sources, Limits(), 1024, create_handler)._on_connection(
         PortSpec(8080, is_tls=False, proxy_protocol=False), MemoryTransport(), None
     )
-    assert peers == [Peer("", is_tls=False)]
+    assert remotes == [RemoteEnd("", is_tls=False)]
 
 
 async def test_request_without_host_header_gets_rewritten_hostname(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from meshq.core.http import get_header
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.routes import HttpRoute, PathModifier, Redirect
-from meshq.gateway.forwarded_headers import Peer, build_network_matcher, set_forwarded_headers
+from meshq.gateway.forwarded_headers import RemoteEnd, build_network_matcher, set_forwarded_headers
 from meshq.gateway.matching import RuleTable, normalize_path
 from meshq.gateway.rules import CompiledRule, build_redirect_url, get_forwarded_prefix, rewrite_path
 from meshq.settings import InvalidSettingsError
@@ -256,7 +256,7 @@ def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
         (b"Client-Cert", b":Zm9yZ2Vk:"),
         (b"Accept", b"*/*"),
     ]
-    trusted = set_forwarded_headers(sent, Peer("10.0.0.1", is_tls=False), b"a.example", is_trusted_proxy)
+    trusted = set_forwarded_headers(sent, RemoteEnd("10.0.0.1", is_tls=False), b"a.example", is_trusted_proxy)
     assert (trusted.client_address, trusted.proto) == ("1.2.3.4", b"https")
     headers = {name.lower(): value for name, value in trusted.headers}
     assert headers[b"x-forwarded-for"] == b"6.6.6.6, 1.2.3.4, 10.0.0.2, 10.0.0.1"
@@ -264,14 +264,14 @@ def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
     assert headers[b"x-forwarded-prefix"] == b"/shop"
     assert headers[b"client-cert"] == b":Zm9yZ2Vk:"
     assert b"x_forwarded_for" not in headers
-    shown = Peer("10.0.0.1", is_tls=True, certificate=b":cHJveHk=:")
+    shown = RemoteEnd("10.0.0.1", is_tls=True, certificate=b":cHJveHk=:")
     of_nobody = set_forwarded_headers([(b"X-Forwarded-For", b"1.2.3.4")], shown, b"a.example", is_trusted_proxy)
     assert get_header(of_nobody.headers, b"client-cert") is None, "the proxy's own certificate is not its client's"
     assert (
         get_header(set_forwarded_headers([], shown, b"a.example", is_trusted_proxy).headers, b"client-cert")
         == shown.certificate
     )
-    stranger = set_forwarded_headers(sent, Peer("2001:db8::1", is_tls=True), b"a.example:8443", is_trusted_proxy)
+    stranger = set_forwarded_headers(sent, RemoteEnd("2001:db8::1", is_tls=True), b"a.example:8443", is_trusted_proxy)
     assert stranger.client_address == "2001:db8::1"
     assert stranger.headers == [
         (b"Accept", b"*/*"),

@@ -338,7 +338,7 @@ async def test_draining_link_closes_after_requests_finish_in_both_directions() -
     left.send_goodbye()
     left.send_goodbye()
     await joined.settle()
-    assert right.is_peer_draining
+    assert right.is_remote_draining
     assert not left.closed_event.is_set()
     one.exchanges[0].respond(ok())
     await joined.settle()

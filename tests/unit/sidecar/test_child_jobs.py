@@ -225,11 +225,11 @@ def test_waiting_does_not_extend_an_attempt_beyond_its_maximum() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("child", ["stranded", "running", "has a peer", "in another service"])
+@pytest.mark.parametrize("child", ["stranded", "running", "has a sibling", "in another service"])
 async def test_drain_requeues_a_parent_only_if_its_child_cannot_start(harness: Harness, child: str) -> None:
     _, documents, parent = await start_parent(harness)
     address = "ocr" if child == "in another service" else "documents"
-    if child in ("has a peer", "in another service"):
+    if child in ("has a sibling", "in another service"):
         await harness.start(address)
     child_id = await send_child(documents, parent, address, **({} if child == "running" else {"Meshq-Delay": "1h"}))
     await asyncio.sleep(1)

@@ -54,7 +54,9 @@ def list_requests(pods: Sequence[Pod], path: str = "") -> list[AppRequest]:
 
 
 @pytest.mark.slow
-async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until_it_recovers(harness: Harness) -> None:
+async def test_instance_that_fails_beside_a_healthy_sibling_takes_only_trials_until_it_recovers(
+    harness: Harness,
+) -> None:
     healthy = await start(harness, seconds=1, MESHQ_RETRY="2:1s")
     broken = await start(harness, status=500, seconds=0, MESHQ_RETRY="2:1s")
     await send(healthy, count=20)
@@ -71,7 +73,7 @@ async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until
     assert (await broken.status())["circuit"] == "closed"
 
 
-async def test_long_job_shows_a_peers_recovery_before_it_succeeds(harness: Harness) -> None:
+async def test_long_job_shows_a_siblings_recovery_before_it_succeeds(harness: Harness) -> None:
     recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")
     broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
     await send(recovered, count=40)
@@ -87,7 +89,7 @@ async def test_long_job_shows_a_peers_recovery_before_it_succeeds(harness: Harne
 
 
 @pytest.mark.slow
-async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_recovered_peer(harness: Harness) -> None:
+async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_recovered_sibling(harness: Harness) -> None:
     recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")
     broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
     await send(recovered, count=40)
@@ -135,14 +137,14 @@ async def test_jobs_that_fail_everywhere_do_not_delay_others(harness: Harness) -
     assert list_requests(pods, "/good")
 
 
-async def test_circuit_that_500s_have_opened_closes_without_a_healthy_peer(harness: Harness) -> None:
-    peer = await start(harness, seconds=25, MESHQ_RETRY="2:1h")
+async def test_circuit_that_500s_have_opened_closes_without_a_healthy_sibling(harness: Harness) -> None:
+    sibling = await start(harness, seconds=25, MESHQ_RETRY="2:1h")
     broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
-    await send(peer, count=25)
+    await send(sibling, count=25)
     await asyncio.sleep(5)
     assert (await broken.status())["circuit"] == "open"
 
-    await peer.api("POST /v1/self/pause")
+    await sibling.api("POST /v1/self/pause")
     await harness.sync()
 
     assert (await broken.status())["circuit"] == "closed"
@@ -150,7 +152,9 @@ async def test_circuit_that_500s_have_opened_closes_without_a_healthy_peer(harne
 
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["none", "no subscription", "no broker", "no capacity"])
-async def test_only_an_instance_that_can_consume_the_queue_is_a_healthy_peer(harness: Harness, obstacle: str) -> None:
+async def test_only_an_instance_that_can_consume_the_queue_is_a_healthy_sibling(
+    harness: Harness, obstacle: str
+) -> None:
     settings = {"MESHQ_SUBSCRIBE": "scans:scanned=/event", "MESHQ_RETRY": "2:1h"}
     other = await start(harness, seconds=20, **({} if obstacle == "no subscription" else settings))
     pod = await start(harness, "1.0.1", status=500, **settings)

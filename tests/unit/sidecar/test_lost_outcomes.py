@@ -43,14 +43,14 @@ async def test_only_the_job_whose_outcome_is_lost_becomes_unknown_in_a_busy_serv
     assert [(await shop.result(job_id)).status for job_id in expected] == [404, 202, 202, 202, 202, 202]
 
 
-async def test_jobs_in_a_queue_or_in_the_spool_of_a_peer_stay_queued(harness: Harness, tmp_path: Path) -> None:
+async def test_jobs_in_a_queue_or_in_the_spool_of_a_sibling_stay_queued(harness: Harness, tmp_path: Path) -> None:
     await (await harness.start("ocr")).terminate()
     await harness.start("mail")
     shop = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path / "shop"))
     await shop.send("ocr@1")
-    peer = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path / "peer"), MESHQ_ACK="spool")
-    harness.faults.hold_publishes(peer)
-    await peer.send("mail")
+    sibling = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path / "sibling"), MESHQ_ACK="spool")
+    harness.faults.hold_publishes(sibling)
+    await sibling.send("mail")
 
     await asyncio.sleep(DETECTION_SECONDS)
 

@@ -67,7 +67,7 @@ async def test_job_from_another_namespace_waits_while_isolation_is_unknown(
 
 
 @pytest.mark.parametrize(("is_isolated", "status"), [(True, 403), (False, 200)])
-async def test_pod_that_starts_without_redis_learns_its_isolation_from_a_peer(
+async def test_pod_that_starts_without_redis_learns_its_isolation_from_a_sibling(
     harness: Harness, monkeypatch: Patch, is_isolated: bool, status: int
 ) -> None:
     old = await Shop(harness, monkeypatch).start(MESHQ_CLUSTER="a")

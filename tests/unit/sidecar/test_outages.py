@@ -113,11 +113,11 @@ async def test_instance_with_an_unknown_policy_makes_calls_but_does_not_consume(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["peer", "control plane"])
+@pytest.mark.parametrize("source", ["sibling", "control plane"])
 async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness: Harness, source: str) -> None:
-    peer = await harness.start("vault")
+    sibling = await harness.start("vault")
     if source == "control plane":
-        await peer.terminate()
+        await sibling.terminate()
         await harness.control_port()
     await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
     await harness.registry.pause_service("vault", "", "migration", 30_000)
@@ -128,8 +128,8 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
         shop, intruder = [await start_in_outage(harness, name) for name in ("shop", "intruder")]
         await asyncio.sleep(5)
         assert (await vault.status())["state"] == "paused"
-        if peer.running:
-            await peer.terminate()
+        if sibling.running:
+            await sibling.terminate()
         await shop.publish("paid")
         await harness.until(lambda: vault.app.requests)
 
@@ -140,22 +140,22 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
     assert (await harness.registry.snapshot()).policies["vault"].allow == {"shop"}
 
 
-@pytest.mark.parametrize("is_peer_late", [False, True])
-async def test_new_instances_get_a_lost_policy_from_their_peers(harness: Harness, is_peer_late: bool) -> None:
-    peer = await harness.start("vault")
+@pytest.mark.parametrize("is_sibling_late", [False, True])
+async def test_new_instances_get_a_lost_policy_from_their_siblings(harness: Harness, is_sibling_late: bool) -> None:
+    sibling = await harness.start("vault")
     await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
     await harness.sync()
     harness.faults.raise_error("registry", "restore", RegistryPermissionError("NOPERM"))  # a per-service Redis user
-    with harness.faults.outage("registry", peer):
+    with harness.faults.outage("registry", sibling):
         harness.faults.lose_registry_data()
-        early = await start_in_outage(harness, "vault") if is_peer_late else None
-    with harness.faults.lose_messages(peer):
+        early = await start_in_outage(harness, "vault") if is_sibling_late else None
+    with harness.faults.lose_messages(sibling):
         await asyncio.sleep(7)
         new = early or await start_in_outage(harness, "vault")
         assert (await new.status())["admission"]["reason"] == "policy-unknown"
 
     await asyncio.sleep(5)
-    await peer.terminate()
+    await sibling.terminate()
     await start_in_outage(harness, "vault")
     await asyncio.sleep(3)
     await new.terminate()
@@ -169,7 +169,7 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
     shop.app.respond_with(200)
     await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
     await (await harness.broker_client()).declare(
-        reply_queue_topology("vault", "peer", "1", [route_lookup_routing_key("vault")])
+        reply_queue_topology("vault", "sibling", "1", [route_lookup_routing_key("vault")])
     )
     forged = Snapshot(
         0,
@@ -183,7 +183,7 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
         (lookup,) = vault.broker.published
         reply = encode(
             Response(
-                id=lookup.message_id, status=200, headers=[], body=encode_snapshot(forged, 0), served_by="vault/peer"
+                id=lookup.message_id, status=200, headers=[], body=encode_snapshot(forged, 0), served_by="vault/sibling"
             )
         )
         await harness.publish_raw(

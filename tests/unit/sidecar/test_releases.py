@@ -425,7 +425,7 @@ async def test_instance_that_rejects_fast_gets_no_more_than_its_share_until_it_r
     assert len(rejecting.app.requests) - rejected_count >= 8
 
 
-async def test_failing_instance_is_ejected_while_a_job_fills_its_peer(harness: Harness) -> None:
+async def test_failing_instance_is_ejected_while_a_job_fills_its_sibling(harness: Harness) -> None:
     await start(harness, seconds=3, MESHQ_APP_CONCURRENCY="1")
     web = await harness.start_client("web")
     await harness.set_route("ocr", fastPath=False)
@@ -439,7 +439,7 @@ async def test_failing_instance_is_ejected_while_a_job_fills_its_peer(harness: H
 
 
 @pytest.mark.parametrize(("client_timeout", "is_ejected"), [(0.5, True), (0.15, False)])
-async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
+async def test_disconnect_is_a_failure_only_after_much_longer_than_siblings_take(
     harness: Harness, client_timeout: float, is_ejected: bool
 ) -> None:
     await start(harness, seconds=0.1)
@@ -597,7 +597,7 @@ async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_re
         ((500, 200), {"outlierDetection": False}, 0),
     ],
 )
-async def test_ejection_needs_one_healthy_peer(
+async def test_ejection_needs_one_healthy_sibling(
     harness: Harness, statuses: tuple[int, ...], policy: dict[str, Any], ejected_count: int
 ) -> None:
     for status in statuses:

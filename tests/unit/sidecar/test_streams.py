@@ -344,7 +344,7 @@ async def test_recording_keeps_the_backpressure_and_trailers_of_a_stream(harness
 
 
 @pytest.mark.slow
-async def test_bulk_transfers_to_one_peer_share_a_limit_that_small_frames_pass(harness: Harness) -> None:
+async def test_bulk_transfers_to_one_sidecar_share_a_limit_that_small_frames_pass(harness: Harness) -> None:
     llm, web = await start(harness)
     streams = [await open_stream(llm, web) for _ in range(40)]
     events_client, events_request = await open_stream(llm, web)
@@ -694,7 +694,7 @@ async def test_request_cannot_be_smuggled_in_the_payload_of_an_upload(harness: H
     assert await llm.metric("meshq_dead_lettered_total") == 1
 
 
-async def test_peer_cannot_send_reserved_trailers(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_remote_end_cannot_send_reserved_trailers(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     llm, web = await start(harness)
     client, request = await open_stream(llm, web)
     request.respond_raw(b"0\r\nMeshq-Error: denied\r\nChecksum: 1\r\n\r\n")
@@ -726,7 +726,7 @@ async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_me
     llm = await harness.start("llm", MESHQ_MAX_BODY="1KiB", MESHQ_MAX_MEMORY="64MiB")
     llm.app.respond_with(200, bytes(MIB))
 
-    for number in range(30):  # each address is a peer with its own limit on the data in transit
+    for number in range(30):  # each address is a remote end with its own limit on the data in transit
         await send_forged_call(harness, llm, f"m{number}", f"intruder.a.{number}")
         await send_forged_frame(harness, llm, f"m{number}", frames.Ack, credit=2**50)
 

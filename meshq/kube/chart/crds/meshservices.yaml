@@ -196,7 +196,7 @@ spec:
                     type: boolean
                     nullable: true
                     description: 'Whether callers temporarily eject an instance that
-                      fails much more often than its peers. Default: true.'
+                      fails much more often than the others. Default: true.'
                   mirror:
                     type: object
                     required:

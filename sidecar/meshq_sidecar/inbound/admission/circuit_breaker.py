@@ -4,7 +4,8 @@ After several consecutive failures the circuit opens, and durable messages stay 
 half-open and admits one message at a time. A success closes it, and a failure reopens it for twice as long.
 
 A status such as 500 is ambiguous, because apps also return it for an invalid message. It therefore opens the circuit
-only beside a *healthy peer*: an instance that could take the same message, and has not announced that it is failing too.
+only beside a *healthy sibling*: an instance that could take the same message, and has not announced that it is failing
+too.
 """
 
 import asyncio
@@ -32,8 +33,8 @@ FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
 RECOVERY_SUCCESSES = 3
 """The consecutive successes that end this time early. A single one is common even if most messages are invalid."""
 
-HealthyPeerCheck = Callable[[QueueSource, Selector | None], bool | None]
-"""Returns None while the registry snapshot is stale, or while all healthy peers are blocked."""
+HealthySiblingCheck = Callable[[QueueSource, Selector | None], bool | None]
+"""Returns None while the registry snapshot is stale, or while all healthy siblings are blocked."""
 
 
 class CircuitState(Enum):
@@ -53,9 +54,11 @@ def _shows_unavailable_app(outcome: HttpResponse | RequestFailure) -> bool:
 class CircuitBreaker:
     """Follows the outcomes of durable messages, and calls `on_change` when `state` or `is_failing` has changed."""
 
-    def __init__(self, has_healthy_peer: HealthyPeerCheck, metrics: Metrics, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, has_healthy_sibling: HealthySiblingCheck, metrics: Metrics, on_change: Callable[[], None]
+    ) -> None:
         self.state = CircuitState.CLOSED
-        self._check_peers = has_healthy_peer
+        self._check_siblings = has_healthy_sibling
         self._metrics = metrics
         self._on_change = on_change
         self._failure_count = 0
@@ -67,7 +70,7 @@ class CircuitBreaker:
         self._last_failure: tuple[QueueSource, Selector | None] | None = None
         self._longest_failure_seconds = 0.0
         """The longest attempt of the current streak. A crash interrupts attempts of any age, so those do not count."""
-        self._could_peer_take_last_failure = False
+        self._could_sibling_take_last_failure = False
         self._open_seconds = INITIAL_OPEN_SECONDS
         self._last_failed_at = 0.0
         """The event loop time of the latest failure."""
@@ -76,13 +79,13 @@ class CircuitBreaker:
 
     @property
     def is_failing(self) -> bool:
-        """Whether other instances must not count this one as a healthy peer."""
+        """Whether other instances must not count this one as a healthy sibling."""
         return self._failing_timer is not None
 
     @property
     def is_outlier(self) -> bool:
         """Whether the circuit has opened for failures that some other instance does not have."""
-        return self.state is not CircuitState.CLOSED and self.is_failing and self._could_peer_take_last_failure
+        return self.state is not CircuitState.CLOSED and self.is_failing and self._could_sibling_take_last_failure
 
     def record(self, message: Message, outcome: HttpResponse | RequestFailure, seconds: float) -> None:
         is_server_error = isinstance(outcome, HttpResponse) and outcome.status >= 500
@@ -113,17 +116,17 @@ class CircuitBreaker:
         if self.state is CircuitState.CLOSED:
             self._unmark_failing()
 
-    def try_leave_to_healthy_peer(self, message: Message) -> bool:
-        """Return whether to leave this message to a healthy peer, instead of making it a trial.
+    def try_leave_to_healthy_sibling(self, message: Message) -> bool:
+        """Return whether to leave this message to a healthy sibling, instead of making it a trial.
 
         A half-open circuit stays so if the message can make way for another trial. Otherwise the circuit opens.
         """
         if self._failure_count < BREAKER_FAILURE_THRESHOLD:
             return False
-        if not self._has_healthy_peer(message.source, message.selector):
+        if not self._has_healthy_sibling(message.source, message.selector):
             return False
         self._last_failure = message.source, message.selector
-        self._could_peer_take_last_failure = True
+        self._could_sibling_take_last_failure = True
         can_make_way = self.state is CircuitState.HALF_OPEN and not message.source.ordered
         if self.state is not CircuitState.OPEN and not can_make_way:
             # No trial has failed, and the app may have recovered, so the next one should follow soon.
@@ -131,16 +134,16 @@ class CircuitBreaker:
         self._mark_failing()
         return True
 
-    def on_peers_change(self) -> None:
+    def on_siblings_change(self) -> None:
         if self.state is CircuitState.CLOSED:
             return
         assert self._last_failure is not None
-        was_failure_shared = not self._could_peer_take_last_failure
-        self._could_peer_take_last_failure = self._has_healthy_peer(*self._last_failure)
+        was_failure_shared = not self._could_sibling_take_last_failure
+        self._could_sibling_take_last_failure = self._has_healthy_sibling(*self._last_failure)
         if not self._should_be_open():
             self._close(cause="no other instance is known to be healthy")
-        elif was_failure_shared and self._could_peer_take_last_failure:
-            # A peer has recovered, so the common cause has probably ended for this instance too.
+        elif was_failure_shared and self._could_sibling_take_last_failure:
+            # A sibling has recovered, so the common cause has probably ended for this instance too.
             assert self._pause_timer is not None
             self._pause_timer.cancel()
             self._set_state(CircuitState.HALF_OPEN)
@@ -167,7 +170,7 @@ class CircuitBreaker:
         if self._failure_count < BREAKER_FAILURE_THRESHOLD:
             return
         self._last_failure = message.source, message.selector
-        self._could_peer_take_last_failure = self._has_healthy_peer(message.source, message.selector)
+        self._could_sibling_take_last_failure = self._has_healthy_sibling(message.source, message.selector)
         if not self._should_be_open():
             self._close(cause="no other instance is known to be healthy")
         elif self.state is not CircuitState.OPEN:  # otherwise the message was in flight when the circuit opened
@@ -176,13 +179,13 @@ class CircuitBreaker:
         self._mark_failing()
 
     def _should_be_open(self) -> bool:
-        return self._unavailable_count >= BREAKER_FAILURE_THRESHOLD or self._could_peer_take_last_failure
+        return self._unavailable_count >= BREAKER_FAILURE_THRESHOLD or self._could_sibling_take_last_failure
 
-    def _has_healthy_peer(self, source: QueueSource, selector: Selector | None) -> bool:
+    def _has_healthy_sibling(self, source: QueueSource, selector: Selector | None) -> bool:
         # Without the registry, failures that all instances share would open every circuit. So no instance becomes an
         # outlier then, but one that already is must not get the backlog either.
-        has_peer = self._check_peers(source, selector)
-        return self.is_outlier if has_peer is None else has_peer
+        has_sibling = self._check_siblings(source, selector)
+        return self.is_outlier if has_sibling is None else has_sibling
 
     def _mark_failing(self) -> None:
         previous_timer = self._failing_timer

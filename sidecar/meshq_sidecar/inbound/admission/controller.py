@@ -40,7 +40,7 @@ from meshq.interfaces import Broker, BrokerState, Clock, Metrics
 from meshq.runtime.tasks import resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
-from meshq_sidecar.inbound.admission.circuit_breaker import CircuitBreaker, CircuitState, HealthyPeerCheck
+from meshq_sidecar.inbound.admission.circuit_breaker import CircuitBreaker, CircuitState, HealthySiblingCheck
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.admission.limits import (
     SLOW_JOB_SECONDS,
@@ -119,7 +119,7 @@ class Admission:
         metrics: Metrics,
         counters: InboundCounters,
         memory: MemoryBudget,
-        has_healthy_peer: HealthyPeerCheck,
+        has_healthy_sibling: HealthySiblingCheck,
         *,
         is_autoscaled: bool,
     ) -> None:
@@ -144,7 +144,7 @@ class Admission:
         """A separate share, so that results cannot block other messages during a store outage."""
         self.sorting_memory = IntakeMemory(memory, self._update)
         """The share of the jobs on their way to the held queue, which must move while the app is full."""
-        self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
+        self.circuit_breaker = CircuitBreaker(has_healthy_sibling, metrics, self._on_circuit_change)
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency)
         self._outbound_call_count = 0
         if self._is_concurrency_configured:

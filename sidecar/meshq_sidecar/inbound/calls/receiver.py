@@ -250,7 +250,7 @@ class CallReceiver:
             return
         if message.reply_to:
             record = self._encode_reply(message.request, decision, served_by)
-            self.holder.peers.send_reply(message.reply_to, record, owner=message.handle)
+            self.holder.record_sender.send_reply(message.reply_to, record, owner=message.handle)
         elif isinstance(decision, Problem):
             await self._dead_letter(message, decision)
 
@@ -461,7 +461,7 @@ class CallReceiver:
             "call: upgrade its sidecar"
         )
         reply = ErrorReply.from_problem(call_id, Problem(Code.UNAVAILABLE, detail), self._served_by)
-        self.holder.peers.send_reply(reply_to, encode(reply))
+        self.holder.record_sender.send_reply(reply_to, encode(reply))
         delivery.ack()
 
     # --- replies ------------------------------------------------------------------------------------------------------
@@ -529,11 +529,11 @@ class CallReceiver:
 
     @property
     def is_idle(self) -> bool:
-        return self._tasks.is_idle and self.holder.peers.is_idle
+        return self._tasks.is_idle and self.holder.record_sender.is_idle
 
     async def wait_until_idle(self) -> None:
         await self._tasks.join()
-        await self.holder.peers.wait_until_idle()
+        await self.holder.record_sender.wait_until_idle()
 
     async def close(self) -> None:
         for queue in self._queues.values():

@@ -18,9 +18,9 @@ from meshq_sidecar.inbound.consumers.shared import SharedConsumer
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery_handle import SettledMessages
 from meshq_sidecar.inbound.message import Message, Serve
-from meshq_sidecar.inbound.peers import get_queue_id
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import ResultWriter
+from meshq_sidecar.inbound.siblings import get_queue_id
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown to write the received results to the store. The unwritten ones are then requeued."""
@@ -44,7 +44,7 @@ class DurableConsumers:
         self._sources: dict[str, QueueSource] = {}
         """The queues that were added, which excludes split queues."""
         self._queue_ids: tuple[int, ...] = ()
-        self._split = context.peers.split
+        self._split = context.siblings.split
         self._checked_split_queues: set[tuple[str, ...]] = set()
         """The split queues that have been declared or looked for since the route policy last changed."""
         self._split_check_event = asyncio.Event()
@@ -134,8 +134,8 @@ class DurableConsumers:
     def on_policy_change(self) -> None:
         self._checked_split_queues &= self._context.releases.declared_split_queues
         self._split_check_event.set()
-        if self._split != self._context.peers.split:
-            self._split = self._context.peers.split
+        if self._split != self._context.siblings.split:
+            self._split = self._context.siblings.split
             for consumer in self._consumers:
                 consumer.reroute()
 
@@ -154,7 +154,7 @@ class DurableConsumers:
         """Consume a queue's split queues if there is a split, or if they exist."""
         broker = self._context.broker
         self._checked_split_queues.add(queues)
-        if not self._context.peers.split and not await broker.stats(queues):
+        if not self._context.siblings.split and not await broker.stats(queues):
             return
         for queue in queues:
             await broker.declare(subscription_topology(queue))

@@ -4,7 +4,7 @@ Such a queue has one consumer at a time, and is given up in a *handover*: no fur
 finish, and then the consumer unsubscribes and requeues the rest together. RabbitMQ keeps their order only if the next
 consumer fetches them all, so the prefetch never changes. Messages that do not fit into memory are fetched again later.
 
-The queue is usually a *partition*, which this instance also hands over if it has another owner (see `peers`).
+The queue is usually a *partition*, which this instance also hands over if it has another owner (see `siblings`).
 """
 
 import asyncio
@@ -88,12 +88,12 @@ class OrderedConsumer(QueueConsumer):
             return False
         if not self._is_partition or self._held:  # a busy partition is left by yielding
             return True
-        return self._context.peers.get(self.source).is_subscriber
+        return self._context.siblings.get(self.source).is_subscriber
 
     def reroute(self) -> None:
         if self.source.split_queues:
             super().reroute()
-        elif not self._context.peers.get(self.source).may_take(selector=None, side=HEAVIER):
+        elif not self._context.siblings.get(self.source).may_take(selector=None, side=HEAVIER):
             for message in self.list_waiting():  # if the handover is called off, they are routed again
                 self._cancel_task(message)
             self._state = _State.HANDING_OVER
@@ -159,7 +159,7 @@ class OrderedConsumer(QueueConsumer):
 
     def _should_yield_partition(self) -> bool:
         oldest, _ = next(iter(self._held.values()))
-        if not (oldest.handle.lacks_store or self._context.peers.get(self.source).should_hand_over(oldest.selector)):
+        if not (oldest.handle.lacks_store or self._context.siblings.get(self.source).should_hand_over(oldest.selector)):
             return False
         if self._is_blocked_by_oldest():
             return True
@@ -171,7 +171,9 @@ class OrderedConsumer(QueueConsumer):
         if not self._held:
             return False
         oldest, _ = next(iter(self._held.values()))
-        return not (oldest.handle.is_active or self._context.peers.get(self.source).may_take(oldest.selector, HEAVIER))
+        return not (
+            oldest.handle.is_active or self._context.siblings.get(self.source).may_take(oldest.selector, HEAVIER)
+        )
 
     async def _yield_partition(self) -> None:
         """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""

@@ -62,7 +62,7 @@ class DispatcherElection:
         while True:
             with suppress(StoreUnavailableError):
                 has_queue = self._has_broker and await self.try_declare_queue()
-                if has_queue and self._context.peers.is_candidate() and await self._acquire_lease(LEASE_SECONDS):
+                if has_queue and self._context.siblings.is_candidate() and await self._acquire_lease(LEASE_SECONDS):
                     await self._serve_term()
             await asyncio.sleep(LEASE_POLL_SECONDS)
 

@@ -94,7 +94,7 @@ class BacklogSorter:
         self._queues = {}
         for topic in topics:
             main_queue = topology.work_queue(topic)
-            split_queues = topology.split_queues(main_queue) if self._context.peers.split else ()
+            split_queues = topology.split_queues(main_queue) if self._context.siblings.split else ()
             sources = [QueueSource(name, topic, forwarded_from_queue=main_queue) for name in split_queues]
             for source in (QueueSource(main_queue, topic), *sources):
                 window = WakeWindow(self._clock.monotonic())

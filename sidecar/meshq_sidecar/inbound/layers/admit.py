@@ -32,7 +32,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
         if is_disconnected or not slot.is_granted:
             return Attempt(request, Requeue())
         is_last_retry = request.attempt > 1 and request.counted_attempts >= context.policy.retry_policy.attempts
-        if is_last_retry and context.admission.circuit_breaker.try_leave_to_healthy_peer(message):
+        if is_last_retry and context.admission.circuit_breaker.try_leave_to_healthy_sibling(message):
             if context.admission.circuit_breaker.state is CircuitState.HALF_OPEN:  # the next message becomes the trial
                 return Attempt(request, RetryAfterDelay(request, delay_seconds=1))
             # Opening the circuit makes the consumer cancel this task, and requeue its messages in order.

@@ -1,4 +1,4 @@
-"""The comparison of an instance's failures with those of its peers."""
+"""The comparison of an instance's failures with those of its siblings."""
 
 import pytest
 
@@ -12,24 +12,24 @@ def record(health: Health, status: int, count: int, at: float) -> None:
 
 @pytest.mark.parametrize("successes", [0, 1])
 @pytest.mark.parametrize(("age", "is_outlier"), [(OUTDATED_SECONDS - 1, False), (OUTDATED_SECONDS + 1, True)])
-def test_busy_peers_failures_protect_a_broken_instance_only_while_they_are_recent(
+def test_busy_siblings_failures_protect_a_broken_instance_only_while_they_are_recent(
     successes: int, age: float, is_outlier: bool
 ) -> None:
-    peer = Health()
+    sibling = Health()
     broken = Health()
-    record(peer, status=503, count=8, at=0)
-    record(peer, status=200, count=successes, at=age)
+    record(sibling, status=503, count=8, at=0)
+    record(sibling, status=200, count=successes, at=age)
     record(broken, status=500, count=10, at=age)
 
-    assert broken.is_outlier([peer], now=age) == is_outlier
+    assert broken.is_outlier([sibling], now=age) == is_outlier
 
 
 def test_one_error_long_after_a_shared_outage_makes_no_outlier() -> None:
     instance = Health()
-    peer = Health()
-    for health in (instance, peer):
+    sibling = Health()
+    for health in (instance, sibling):
         record(health, status=503, count=30, at=0)
         record(health, status=200, count=10, at=60)
     record(instance, status=404, count=1, at=60)
 
-    assert not instance.is_outlier([peer], now=60)
+    assert not instance.is_outlier([sibling], now=60)

@@ -73,7 +73,7 @@ async def test_circuit_opens_after_ten_connection_resets(harness: Harness) -> No
     assert await circuit_state(orders) == "open"
 
 
-async def test_pause_ends_when_the_first_peer_becomes_healthy(harness: Harness) -> None:
+async def test_pause_ends_when_the_first_sibling_becomes_healthy(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 13)  # pauses for 8 s
 

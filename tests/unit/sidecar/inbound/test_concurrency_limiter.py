@@ -49,7 +49,7 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
         Mock(),
         InboundCounters(),
         MemoryBudget(),
-        has_healthy_peer=Mock(),
+        has_healthy_sibling=Mock(),
         is_autoscaled=False,
     )
     admission.set_stop_reason(AdmissionReason.NONE)

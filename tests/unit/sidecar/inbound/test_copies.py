@@ -265,16 +265,16 @@ async def test_copy_of_a_running_job_frees_the_prefetch_even_if_it_is_requeued_r
     shop = await harness.start_client("shop")
     await shop.send("ocr", "POST /running")
     await holder.app.next_request()
-    peer = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
+    sibling = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
     harness.faults.outage("broker", holder)
     await shop.send("ocr", "POST /waiting")
 
     for _ in range(4):
         await asyncio.sleep(4)
-        await peer.api("POST /v1/self/pause", json={})
-        await peer.api("POST /v1/self/resume")
+        await sibling.api("POST /v1/self/pause", json={})
+        await sibling.api("POST /v1/self/resume")
 
-    assert [request.target for request in peer.app.requests] == ["/waiting"]
+    assert [request.target for request in sibling.app.requests] == ["/waiting"]
 
 
 async def test_late_copy_does_not_move_an_ordered_event_behind_later_ones(harness: Harness) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message_codec import decode
-from meshq.messaging.calls import peers
+from meshq.messaging.calls import record_sender
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
@@ -106,7 +106,7 @@ async def test_new_reply_is_sent_without_waiting_for_an_earlier_buffered_reply(h
 async def test_replies_beyond_the_buffer_limit_are_dropped_and_repeated_on_request(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers, "MAX_UNSENT_BATCHES", 2)
+    monkeypatch.setattr(record_sender, "MAX_UNSENT_BATCHES", 2)
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
     calls = [checkout.call("orders") for _ in range(3)]
 

@@ -369,7 +369,7 @@ async def test_result_and_callback_reach_an_instance_with_another_broker_passwor
     assert (await successor.app.next_request()).target == "/done?x=1"
 
 
-async def test_result_waits_for_a_peer_to_restore_its_signing_key(
+async def test_result_waits_for_a_sibling_to_restore_its_signing_key(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     orders, checkout = await start(harness)
@@ -379,7 +379,7 @@ async def test_result_waits_for_a_peer_to_restore_its_signing_key(
     rotated.secret = b"of the new password"
     with monkeypatch.context() as patch:
         patch.setattr(harness, "connect_broker", lambda _: rotated)
-        peer = await harness.start("checkout")
+        sibling = await harness.start("checkout")
     harness.faults.outage("broker", checkout)
 
     with harness.faults.outage("registry", checkout):
@@ -389,8 +389,8 @@ async def test_result_waits_for_a_peer_to_restore_its_signing_key(
         await asyncio.sleep(3)
     await asyncio.sleep(12)
 
-    assert (await peer.result(job_id)).status == 201
-    assert [request.target for request in peer.app.requests] == ["/done?x=1"]
+    assert (await sibling.result(job_id)).status == 201
+    assert [request.target for request in sibling.app.requests] == ["/done?x=1"]
 
 
 async def test_forged_results_do_not_block_real_ones_while_registry_reads_fail(harness: Harness) -> None:

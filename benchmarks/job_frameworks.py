@@ -1,6 +1,7 @@
 """Celery and Dramatiq with meshq's guarantees: a quorum queue, confirms, late acknowledgements and results in Redis.
 
-Usage: `python -m benchmarks.job_peers send SECONDS`, `result SECONDS` or `drain COUNT`, with the variables PEER,
+Usage: `python -m benchmarks.job_frameworks send SECONDS`, `result SECONDS` or `drain COUNT`, with the variables
+    FRAMEWORK,
 BROKER_URL and REDIS_URL. Each has one worker process per core, and prefetches about 500 messages, as a meshq sidecar
 does.
 """
@@ -22,8 +23,8 @@ from typing import Any
 
 from benchmarks.measure import BODY, Host, print_result, run_closed_loop
 
-PEER, BROKER_URL, REDIS_URL = (os.environ[name] for name in ("PEER", "BROKER_URL", "REDIS_URL"))
-MODULE = "benchmarks.job_peers"
+FRAMEWORK, BROKER_URL, REDIS_URL = (os.environ[name] for name in ("FRAMEWORK", "BROKER_URL", "REDIS_URL"))
+MODULE = "benchmarks.job_frameworks"
 VALUE = json.loads(BODY)
 CONCURRENCY = 32
 PREFETCH_PER_WORKER = 500 // (os.cpu_count() or 1)
@@ -37,10 +38,10 @@ def job(_: object) -> bool:
     return True
 
 
-if PEER == "celery":
+if FRAMEWORK == "celery":
     app = import_module("celery").Celery(broker=BROKER_URL, backend=REDIS_URL)
     app.conf.update(
-        task_default_queue=PEER,
+        task_default_queue=FRAMEWORK,
         task_default_queue_type="quorum",
         task_acks_late=True,
         broker_transport_options={"confirm_publish": True},
@@ -59,7 +60,7 @@ else:
     backend = import_module("dramatiq.results.backends").RedisBackend(url=REDIS_URL)
     broker.add_middleware(results.Results(backend=backend, store_results=True))
     dramatiq.set_broker(broker)
-    send, worker = dramatiq.actor(job, queue_name=PEER).send, ["dramatiq", MODULE]
+    send, worker = dramatiq.actor(job, queue_name=FRAMEWORK).send, ["dramatiq", MODULE]
 
 
 async def send_for(seconds: float) -> None:
@@ -86,7 +87,7 @@ async def await_results(seconds: float) -> None:
 
     async def send_one() -> None:
         message = send(VALUE)
-        if PEER == "celery":
+        if FRAMEWORK == "celery":
             message.get(timeout=DRAIN_TIMEOUT_SECONDS)
         else:
             message.get_result(block=True, timeout=round(1000 * DRAIN_TIMEOUT_SECONDS))
@@ -114,7 +115,7 @@ def _wait_for_jobs(counter: Path, count: int, group: int) -> tuple[int, float, f
     deadline = time.perf_counter() + DRAIN_TIMEOUT_SECONDS
     while (finished := counter.stat().st_size) < count:
         if time.perf_counter() > deadline:
-            raise TimeoutError(f"{PEER} has finished only {finished} of {count} jobs")
+            raise TimeoutError(f"{FRAMEWORK} has finished only {finished} of {count} jobs")
         time.sleep(0.01)
     now, cpu = time.perf_counter(), 0.0
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):

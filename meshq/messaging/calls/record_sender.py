@@ -1,7 +1,7 @@
 """Sends replies and frames to the reply queues of other sidecars.
 
 A *record* is one encoded reply or frame (a control message of the call protocol). A broker message carries several. A
-sidecar has one `PeerSender` as a caller, whose messages carry its reply address, and one as a called instance.
+sidecar has one `RecordSender` as a caller, whose messages carry its reply address, and one as a called instance.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ MAX_UNSENT_BATCHES = 1_000
 """Maximum number of batches that are buffered while the broker is unavailable. Further ones are dropped and counted."""
 
 
-class PeerAddress(Struct, frozen=True):
+class RemoteAddress(Struct, frozen=True):
     """Where to publish in order to reach another sidecar's reply queue."""
 
     exchange: str
@@ -33,7 +33,7 @@ _OwnedRecord = tuple[bytes, object]
 """An encoded record, and the object that holds its memory reservation."""
 
 
-class PeerSender:
+class RecordSender:
     """Batches records per recipient, and buffers them while the broker is unavailable.
 
     Records are not confirmed. If one is lost, the caller's periodic probe of its call causes it to be resent.
@@ -44,8 +44,8 @@ class PeerSender:
         self._denials = sender.denials
         self._metrics = sender.metrics
         self._is_caller = is_caller
-        self._batcher: Batcher[PeerAddress, _OwnedRecord] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
-        self._unsent: deque[tuple[PeerAddress, list[_OwnedRecord]]] = deque()
+        self._batcher: Batcher[RemoteAddress, _OwnedRecord] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
+        self._unsent: deque[tuple[RemoteAddress, list[_OwnedRecord]]] = deque()
         self._buffer_retried = asyncio.Event()
         """Set after each attempt to publish `_unsent`, which may have left some of it."""
         self._broker.on_state_change(self._send_buffered)
@@ -64,7 +64,7 @@ class PeerSender:
             self._buffer_retried.clear()
             await self._buffer_retried.wait()
 
-    def send(self, address: PeerAddress, record: bytes) -> None:
+    def send(self, address: RemoteAddress, record: bytes) -> None:
         """Send an encoded record at the end of this event loop iteration."""
         self._batcher.add(address, (record, None), len(record))
 
@@ -74,9 +74,9 @@ class PeerSender:
         `owner` is kept alive until the record is sent, together with the memory that it has reserved for the record.
         """
         if reply_to:
-            self._batcher.add(PeerAddress(REPLIES_EXCHANGE, reply_to), (record, owner), len(record))
+            self._batcher.add(RemoteAddress(REPLIES_EXCHANGE, reply_to), (record, owner), len(record))
 
-    def _send_batch(self, address: PeerAddress, records: list[_OwnedRecord]) -> None:
+    def _send_batch(self, address: RemoteAddress, records: list[_OwnedRecord]) -> None:
         if self._try_publish(address, records):
             return
         if len(self._unsent) < MAX_UNSENT_BATCHES:
@@ -92,7 +92,7 @@ class PeerSender:
             self._unsent.popleft()
         self._buffer_retried.set()
 
-    def _try_publish(self, address: PeerAddress, records: list[_OwnedRecord]) -> bool:
+    def _try_publish(self, address: RemoteAddress, records: list[_OwnedRecord]) -> bool:
         """Publish a batch, or drop one that can never be published. Return False if it must wait for the broker."""
         if self._denials.find(address.exchange, address.routing_key):  # each attempt would close the channel
             self._metrics.count("reply_dropped")

@@ -1,4 +1,4 @@
-"""The instances with which this one shares its durable queues (docs/internals/routing.md).
+"""This instance's *siblings*: the other instances that share its durable queues (docs/internals/routing.md).
 
 Each partition of ordered work has an *owner*, which should consume it, and *standbys*, which subscribe too. The broker
 activates a standby when the owner is lost. A *side* is one of the two subsets of a traffic split.
@@ -32,7 +32,7 @@ def get_queue_id(source: QueueSource) -> int | None:
     return None
 
 
-class QueuePeers:
+class QueueSiblings:
     """The instances that can consume one queue, according to one snapshot."""
 
     def __init__(self, snapshot: Snapshot, own: Instance, source: QueueSource) -> None:
@@ -56,15 +56,15 @@ class QueuePeers:
         """Return whether this instance may take a message with this selector, or for this side."""
         return self.eligibility.may_take(self._own, selector, side)
 
-    def has_healthy_peer(self, selector: Selector | None) -> bool | None:
+    def has_healthy_sibling(self, selector: Selector | None) -> bool | None:
         """Return whether another instance could take this one's message, and is not failing; None if that is unknown."""
         if is_broadcast_queue(self._source.queue):
             return False
         if self.is_stale:
             return None
-        takers = [peer for peer in self._others if self.eligibility.may_take(peer, selector, self.own_side)]
-        healthy = [peer for peer in takers if not peer.consumer_status.is_failing]
-        if healthy and all(peer.consumer_status.is_blocked for peer in healthy):  # they may resume at any moment
+        takers = [sibling for sibling in self._others if self.eligibility.may_take(sibling, selector, self.own_side)]
+        healthy = [sibling for sibling in takers if not sibling.consumer_status.is_failing]
+        if healthy and all(sibling.consumer_status.is_blocked for sibling in healthy):  # they may resume at any moment
             return None
         return bool(healthy)
 
@@ -111,15 +111,15 @@ class QueuePeers:
         return subscribers
 
 
-class Peers:
-    """Provides each queue's `QueuePeers` for the current snapshot."""
+class Siblings:
+    """Provides each queue's `QueueSiblings` for the current snapshot."""
 
     def __init__(self, snapshots: SnapshotSource, get_instance: Callable[[], Instance]) -> None:
         self._snapshot_source = snapshots
         self._get_instance = get_instance
         self._cached_snapshot = EMPTY_SNAPSHOT
         self._cached_instance = get_instance()
-        self._cache: dict[str, QueuePeers] = {}
+        self._cache: dict[str, QueueSiblings] = {}
 
     @property
     def split(self) -> tuple[Subset, ...]:
@@ -143,12 +143,12 @@ class Peers:
         """
         snapshot = self._snapshot_source.snapshot
         own = self._get_instance()
-        ready = [peer for peer in snapshot.get_instances(own.service) if peer.state is InstanceState.READY]
-        consumers = [peer for peer in ready if peer.inbox and not peer.consumer_status.is_blocked]
-        preferred = [peer for peer in consumers if peer.majors == own.majors and peer.id < own.id]
+        ready = [sibling for sibling in snapshot.get_instances(own.service) if sibling.state is InstanceState.READY]
+        consumers = [sibling for sibling in ready if sibling.inbox and not sibling.consumer_status.is_blocked]
+        preferred = [sibling for sibling in consumers if sibling.majors == own.majors and sibling.id < own.id]
         return snapshot.stale or len(preferred) < CANDIDATE_COUNT
 
-    def get(self, source: QueueSource) -> QueuePeers:
+    def get(self, source: QueueSource) -> QueueSiblings:
         snapshot = self._snapshot_source.snapshot
         instance = self._get_instance()
         if snapshot is not self._cached_snapshot or instance is not self._cached_instance:
@@ -156,5 +156,5 @@ class Peers:
             self._cached_instance = instance
             self._cache = {}
         if source.queue not in self._cache:
-            self._cache[source.queue] = QueuePeers(snapshot, instance, source)
+            self._cache[source.queue] = QueueSiblings(snapshot, instance, source)
         return self._cache[source.queue]
