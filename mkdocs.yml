@@ -62,55 +62,123 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
+# docs/internals/ is for contributors, and is not listed.
 nav:
   - Home:
       - Overview: index.md
       - Install: install.md
+      - Project status: operate/project-status.md
+  - Develop:
+      - Get started:
+          - Local quickstart: develop/index.md
+          - Tutorial: develop/tutorial.md
+          - Run locally: develop/run-locally.md
+      - Your stack:
+          - Serve a model: develop/serve-a-model.md
+          - Node.js: develop/nodejs.md
+          - Go: develop/go.md
+          - Django: develop/django.md
+          - FastAPI and Flask: develop/fastapi-and-flask.md
+      - Python SDK:
+          - Write a service: develop/write-a-service.md
+          - Handle failures: develop/handle-failures.md
+          - Typed operations: develop/typed-operations.md
+          - Batch calls: develop/batch-calls.md
+          - Test services: develop/test-services.md
+          - Check an API: develop/check-an-api.md
   - Mesh an app:
-      - Mesh an existing app: mesh/index.md
-      - Inject sidecars: mesh/inject-sidecars.md
-      - Capture calls: mesh/capture-calls.md
-      - Ingress controllers: mesh/ingress-controllers.md
-      - Request-reply calls: mesh/request-reply.md
-      - Streams, WebSockets and gRPC: mesh/streaming.md
-      - Versions and canaries: mesh/versions.md
-      - Run the gateway: mesh/gateway.md
-      - Gateway API and Ingress: mesh/gateway-api.md
+      - Get started:
+          - Kubernetes quickstart: mesh/index.md
+          - Inject sidecars: mesh/inject-sidecars.md
+          - Capture existing calls: mesh/capture-calls.md
+          - Ingress controllers: mesh/ingress-controllers.md
+          - NetworkPolicies: mesh/network-policies.md
+      - Calls:
+          - Request-reply calls: mesh/request-reply.md
+          - Addressing modes: mesh/addressing-modes.md
+          - Timeouts: mesh/timeouts.md
+          - Namespaces: mesh/namespaces.md
+          - Streams and WebSockets: mesh/streaming.md
+          - gRPC: mesh/grpc.md
+          - Zones: mesh/zones.md
+          - Peer connections: mesh/peer-connections.md
+      - Releases:
+          - Release a canary: mesh/versions.md
+          - Major versions: mesh/major-versions.md
+          - Flagger and Argo Rollouts: mesh/flagger-and-argo.md
+      - Gateway:
+          - Run the gateway: mesh/gateway.md
+          - TLS and authentication: mesh/gateway-tls.md
+          - Behind a load balancer: mesh/gateway-load-balancer.md
+          - Gateway API and Ingress: mesh/gateway-api.md
+          - Protect routes: mesh/protect-routes.md
+          - Require a login: mesh/forward-auth.md
+          - Replace ingress-nginx: mesh/replace-ingress-nginx.md
   - Run jobs:
-      - Run jobs and workers: jobs/index.md
-      - Job lifecycle: jobs/lifecycle.md
-      - Schedules, limits, fan-out and long jobs: jobs/patterns.md
+      - First job: jobs/index.md
+      - Follow, cancel and replay: jobs/lifecycle.md
+      - Stop a handler: jobs/stop-handlers.md
+      - Schedules: jobs/schedules.md
+      - Limits and priorities: jobs/limits.md
+      - Fan out: jobs/fan-out.md
+      - Long jobs: jobs/long-jobs.md
+      - Broker outages: jobs/spool.md
       - "Tutorial: document search": jobs/document-search.md
       - Migrate from Celery: jobs/migrate-from-celery.md
+      - Celery equivalents: jobs/celery-equivalents.md
   - Publish events:
-      - Publish events: events/index.md
+      - First event: events/index.md
       - Subscriptions: events/subscriptions.md
+      - Upgrade subscribers: events/versions.md
       - Transactional outbox: events/transactional-outbox.md
-      - Migrate from RabbitMQ consumers: events/migrate-from-rabbitmq.md
+      - Migrate RabbitMQ consumers: events/migrate-from-rabbitmq.md
+      - AMQP clients: events/amqp-clients.md
   - Operate:
-      - Operate meshq: operate/index.md
-      - Installation options: operate/deploy.md
-      - Platforms and network plugins: operate/platforms.md
-      - RabbitMQ and Redis: operate/rabbitmq-and-redis.md
-      - Object store for large messages: operate/object-store.md
-      - Access, credentials and certificates: operate/access.md
-      - Autoscaling: operate/autoscaling.md
-      - Monitor and trace: operate/monitor.md
-      - Troubleshoot: operate/troubleshoot.md
-      - Respond to alerts: operate/runbook.md
-      - Pause, drain and back up: operate/maintenance.md
-      - Upgrade: operate/upgrade.md
-  - Develop:
-      - Local quickstart: develop/index.md
-      - Tutorial: develop/tutorial.md
-      - Write a service with the SDK: develop/write-a-service.md
-      - Run and test services: develop/test-services.md
+      - Install:
+          - Production checklist: operate/index.md
+          - Installation options: operate/deploy.md
+          - Platforms and network plugins: operate/platforms.md
+          - Several clusters: operate/several-clusters.md
+          - Without Kubernetes: operate/compose-and-hosts.md
+          - Register without a sidecar: operate/register-components.md
+      - Servers:
+          - RabbitMQ: operate/rabbitmq.md
+          - Redis: operate/redis.md
+          - Large messages: operate/object-store.md
+          - Object store permissions: operate/object-store-access.md
+      - Scale:
+          - Autoscaling: operate/autoscaling.md
+          - KEDA and HPA: operate/keda-and-hpa.md
+          - Size the sidecars: operate/size-sidecars.md
+          - Size the servers: operate/size-servers.md
+      - Secure:
+          - Restrict callers: operate/access.md
+          - Use an access policy: operate/access-policy.md
+          - Passwords: operate/passwords.md
+          - Certificates: operate/certificates.md
+      - Observe:
+          - Monitor: operate/monitor.md
+          - Prometheus and Grafana: operate/prometheus.md
+          - Trace messages: operate/trace.md
+          - Troubleshoot: operate/troubleshoot.md
+          - Respond to alerts: operate/runbook.md
+      - Maintain:
+          - Pause, purge and drain: operate/maintenance.md
+          - Back up and restore: operate/back-up.md
+          - Move services: operate/move-services.md
+          - Upgrade: operate/upgrade.md
+          - Uninstall: operate/uninstall.md
   - Concepts:
       - Architecture: concepts/architecture.md
       - Delivery guarantees: concepts/delivery-guarantees.md
-      - Resilience: concepts/resilience.md
+      - Duplicates and order: concepts/duplicates-and-order.md
+      - Outages: concepts/outages.md
+      - Retries: concepts/retries.md
+      - Overload: concepts/overload.md
       - Service discovery and health: concepts/service-discovery.md
       - Security model: concepts/security.md
+      - Threat model: concepts/threat-model.md
+      - Component privileges: concepts/privileges.md
       - Comparison: concepts/comparison.md
       - Glossary: concepts/glossary.md
   - Reference:
@@ -120,6 +188,8 @@ nav:
           - Control API: reference/control-api.md
           - Python SDK: reference/sdk.md
           - TestMesh: reference/testing.md
+          - Capture rules: reference/capture.md
+          - Gateway API support: reference/gateway-api.md
           - Native AMQP messages: reference/amqp-mapping.md
       - Configuration:
           - Environment variables: reference/settings.md
@@ -134,6 +204,7 @@ nav:
           - JSON Schemas: reference/schemas/README.md
       - Operations:
           - Metrics and alerts: reference/metrics.md
+          - Errors and fixes: reference/errors.md
           - Limits and defaults: reference/limits.md
       - Project:
           - Stable interfaces: reference/stability.md
@@ -141,19 +212,3 @@ nav:
           - Gateway API conformance: reference/conformance.md
           - Benchmarks: reference/benchmarks.md
           - Changelog: reference/changelog.md
-  - Internals:
-      - Development guide: internals/development.md
-      - Code tour: internals/code-tour.md
-      - Broker topology: internals/broker-topology.md
-      - The call protocol: internals/calls.md
-      - Routing: internals/routing.md
-      - Jobs: internals/jobs.md
-      - Registry: internals/registry.md
-      - Transparent capture: internals/capture.md
-      - Streaming: internals/streaming.md
-      - Memory: internals/memory.md
-      - Peer connections: internals/peer-connections.md
-      - Claim check: internals/claim-check.md
-      - Wire formats: internals/wire-formats.md
-      - The simulation: internals/simulation.md
-      - Guarantees and their tests: internals/guarantee-tests.md

@@ -2,7 +2,7 @@
 
 The benchmark starts three RabbitMQ nodes with the configuration in broker-config/, and measures them three times: with
 the shared topology only, with one instance of each service, and with two. The differences are the cost of a service and
-of an instance, from which docs/operate/rabbitmq-and-redis.md derives its sizing formula.
+of an instance, from which docs/operate/size-servers.md derives its sizing formula.
 
 The sidecars are real, but share one process for each step. They read MESHQ_* variables, such as MESHQ_DURABLE=0.
 """

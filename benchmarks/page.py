@@ -21,7 +21,7 @@ from tests.support import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
 PLOT = ROOT / "docs" / "images" / "benchmark-calls.svg"
-SIZING_GUIDE = ROOT / "docs" / "operate" / "index.md"
+SIZING_GUIDE = ROOT / "docs" / "operate" / "size-sidecars.md"
 PLOTTED_WORKLOAD = "concurrent"
 
 
@@ -104,9 +104,8 @@ def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSi
     replace_blocks(SIZING_GUIDE, {"sizing": f"\n{report.format_sizing(workloads, samples)}\n"})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
-        f"Default settings unless stated, with TLS, Python {platform.python_version()}, on {describe_hardware()} shared with three RabbitMQ nodes. "
-        f"An idle sidecar has {idle.private_mb:.0f} MB of private memory, or {idle.scraped_private_mb:.0f} MB with metrics "
-        "scraping. "
-        "See [Benchmarks](docs/reference/benchmarks.md) for the method and the full results."
+        f"Two sidecars or proxies, with TLS and default settings, on {describe_hardware()} shared with three RabbitMQ "
+        f"nodes. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
+        "See [Benchmarks](docs/reference/benchmarks.md) for the method."
     )
     replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})

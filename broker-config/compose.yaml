@@ -8,7 +8,7 @@
 #
 # For local experiments only: the ports are bound to the loopback address, and the passwords are public. All services
 # share one user, so the broker cannot authenticate callers. For per-service users, see
-# docs/operate/access.md.
+# docs/operate/access-policy.md.
 #
 # `make definitions` copies the image names from the chart's values.yaml. Change them there.
 name: meshq

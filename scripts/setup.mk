@@ -186,7 +186,7 @@ need-browser: .venv/browser
 .venv/search: examples/search/requirements.lock .venv/.locked
 	@$(install-apart)
 
-# For the test of docs/develop/test-services.md, which names the same version.
+# For the test of docs/develop/check-an-api.md, which names the same version.
 build/tools/oasdiff: scripts/setup.mk
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
 		echo "make: could not build oasdiff (needs Go 1.26); continuing without its tests"

@@ -1,5 +1,5 @@
 # Prometheus alert rules for meshq. Each description suggests how to investigate. See docs/reference/metrics.md for the metrics.
-# Each `runbook_url` is relative to the repository. docs/operate/monitor.md shows how to make them absolute.
+# Each `runbook_url` is relative to the repository. docs/operate/prometheus.md shows how to make them absolute.
 groups:
   - name: messages
     rules:
@@ -104,7 +104,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.queue }} cannot deliver {{ $value }} messages that are due"
-          description: "A queue is rejecting delayed messages, which holds up the retries of all services. Follow 'Stalled delay queues' in the security model."
+          description: "A queue is rejecting delayed messages, which holds up the retries of all services. Look for a queue that has reached a length limit."
           runbook_url: docs/operate/runbook.md#meshqdelayqueuestalled
       - alert: MeshqRegistryUnavailable
         expr: meshq_registry_stale == 1

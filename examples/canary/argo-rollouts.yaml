@@ -1,4 +1,4 @@
-# Argo Rollouts releases `orders` as a canary, with its Gateway API plugin. See docs/mesh/versions.md.
+# Argo Rollouts releases `orders` as a canary, with its Gateway API plugin. See docs/mesh/flagger-and-argo.md.
 apiVersion: argoproj.io/v1alpha1
 kind: AnalysisTemplate
 metadata: {name: meshq-success-rate, namespace: shop}

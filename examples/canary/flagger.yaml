@@ -1,4 +1,4 @@
-# Flagger releases the Deployment `orders` as a canary. See docs/mesh/versions.md.
+# Flagger releases the Deployment `orders` as a canary. See docs/mesh/flagger-and-argo.md.
 apiVersion: flagger.app/v1beta1
 kind: MetricTemplate
 metadata: {name: meshq-success-rate, namespace: shop}

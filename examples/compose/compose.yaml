@@ -1,5 +1,5 @@
 # RabbitMQ, Redis, two apps with a sidecar each, and the dashboard. Start them with `docker compose up`.
-# docs/operate/deploy.md explains this file.
+# docs/operate/compose-and-hosts.md explains this file.
 #
 # For local experiments only: the passwords are public, and the ports are bound to the loopback address.
 # `make definitions` copies the server images from the chart's values.yaml. Change them there.

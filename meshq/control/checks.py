@@ -48,7 +48,7 @@ MAX_CLOCK_SKEW_SECONDS = 30
 MAX_NET_TICKTIME_SECONDS = 10
 """The value in broker-config/rabbitmq.conf, with which the cluster drops a lost node within 15 s."""
 
-# The memory formula in docs/operate/rabbitmq-and-redis.md, "Idle CPU and memory".
+# The memory formula in docs/operate/size-servers.md.
 BROKER_BASE_MB = 125
 BROKER_MB_PER_QUEUE_REPLICA = 0.13
 BROKER_MB_PER_POD = 0.7
@@ -145,7 +145,7 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
             CheckStatus.WARNING,
             f"messages may be stranded in {abbreviate_list(info.stranded_queues)}",
             "cancelled consumers have not acknowledged them: if a broker node has failed, start it, and then restart "
-            'the nodes that lead these queues (docs/operate/rabbitmq-and-redis.md, "Stranded messages")',
+            'the nodes that lead these queues (docs/operate/rabbitmq.md, "Requeue stranded messages")',
         )
     yield from _check_vhost_limits(info.limits, vhost, mesh_size)
     if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
@@ -219,7 +219,7 @@ def _check_nodes(nodes: list[dict[str, Any]], queues_without_quorum: list[str]) 
             f"net_ticktime is {net_ticktime} s",
             "calls can stall for that long when a node becomes unreachable: "
             f"set net_ticktime = {MAX_NET_TICKTIME_SECONDS} on all nodes "
-            '(docs/operate/rabbitmq-and-redis.md, "Shorten the failover")',
+            '(docs/operate/rabbitmq.md, "Shorten the failover")',
         )
     partitioned_nodes = [node["name"] for node in nodes if node.get("partitions")]
     if partitioned_nodes:
@@ -238,7 +238,7 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
     """
     hint = (
         "give the mesh a policy of its own with a higher priority: "
-        'docs/operate/rabbitmq-and-redis.md, "Queue length limits"'
+        'docs/operate/rabbitmq.md, "Remove queue length limits"'
     )
     _, consumer_timeout_ms = declarations.CONSUMER_TIMEOUT
     for is_operator_policy in (False, True):
@@ -285,7 +285,7 @@ def _check_consumer_timeouts(queues: list[dict[str, Any]]) -> Iterator[Finding]:
             CheckStatus.WARNING,
             f"{pluralize(len(names), 'queue')} without a consumer timeout for long jobs",
             f"before running jobs of more than 20 minutes, add a policy with consumer-timeout {milliseconds} "
-            f"(docs/jobs/patterns.md); affected queues: {abbreviate_list(names)}",
+            f"(docs/jobs/long-jobs.md); affected queues: {abbreviate_list(names)}",
         )
 
 

@@ -19,7 +19,7 @@ _HINTS: Mapping[str, str] = {
     ),
     PeerProblem.UNREACHABLE: (
         "the peer port is unreachable: allow TCP port 3604 (MESHQ_PEER_PORT) between the pods in your NetworkPolicies "
-        "and firewalls (docs/mesh/request-reply.md)"
+        "and firewalls (docs/mesh/peer-connections.md)"
     ),
     PeerProblem.CONNECTION_LIMIT: (
         "the caller is at its connection limit: enable peerToPeer for fewer services, or run fewer, larger instances"

@@ -1,4 +1,4 @@
-"""Rate and concurrency limits for jobs, which all instances of a service share (docs/jobs/patterns.md).
+"""Rate and concurrency limits for jobs, which all instances of a service share (docs/jobs/limits.md).
 
 A limit such as "10/s per tenant" has one *allowance* for each value of its label, here for each tenant. The store keeps
 the state of each allowance in use in a *bucket*. A rate is enforced with the generic cell rate algorithm (GCRA, ITU-T

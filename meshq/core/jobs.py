@@ -1,4 +1,4 @@
-"""The state of a job, as its caller and the operators see it (docs/jobs/lifecycle.md).
+"""The state of a job, as its caller and the operators see it (docs/reference/sidecar-api.md, "Job states").
 
 A job is a call that waits in a durable queue and is retried until it has a result. Each job has one `JobRecord` in the
 store, which the commands in `job_updates` change.

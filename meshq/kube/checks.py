@@ -380,7 +380,7 @@ def _check_server_certificates(queries: list[PodQuery], now: datetime) -> Iterat
     yield from _report_failed_queries("the certificate", queries)
     if results := [query for query in queries if query.result]:
         pod, expires_at, _ = min(results, key=lambda query: query.result)
-        hint = "replace the certificate in the Secret meshq-tls, and restart the servers: docs/operate/access.md"
+        hint = "replace it in the Secret meshq-tls, and restart the servers: docs/operate/certificates.md"
         subject = f"the certificate of {_format_names([pod])}"
         yield check_expiry("the bundled servers' certificates are", subject, expires_at, now, hint)
 

@@ -411,7 +411,7 @@ def _parse_deletion_cost(text: str | None) -> int | None:
 RBAC_HINT = (
     "`meshq install` grants the RBAC permissions for `meshq webhook`; `meshq scale manifest SERVICE --for direct` "
     "prints the RBAC rules for `meshq signals`; "
-    'docs/mesh/gateway-api.md, "Deploy without the chart", lists the rules for `meshq gateway`'
+    'docs/reference/gateway-api.md, "Deploy without the chart", lists the rules for `meshq gateway`'
 )
 
 

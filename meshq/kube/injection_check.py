@@ -36,7 +36,7 @@ from meshq.kube.sidecar_config import (
 RESOURCE_TYPES = "deployments.apps,statefulsets.apps,daemonsets.apps,cronjobs.batch,jobs.batch,services,limitranges"
 """The objects that `check_namespace` needs, in kubectl's syntax."""
 SUGGESTED_CPU_LIMIT = "500m"
-"""Covers the 439m that 1,000 calls a second take (docs/operate/index.md#size-the-sidecars)."""
+"""Covers the measured use at 500 calls a second (docs/operate/size-sidecars.md)."""
 MIN_SUGGESTED_MEMORY_LIMIT = "128Mi"
 """An idle sidecar needs up to 64Mi, and messages may take half of the limit."""
 SAMPLE_RESOURCES = {"requests.cpu": "10m", "limits.cpu": "10m", "requests.memory": "16Mi", "limits.memory": "16Mi"}

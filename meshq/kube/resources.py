@@ -12,7 +12,7 @@ Resources = Mapping[str, str]
 """A container's quantities by their path in its `resources` field, such as `{"requests.cpu": "50m"}`."""
 
 DEFAULT_RESOURCES: Resources = {"requests.cpu": "50m", "requests.memory": "64Mi", "limits.memory": "256Mi"}
-"""The chart's `sidecarResources`. The CPU covers 20 calls a second (docs/operate/index.md#size-the-sidecars)."""
+"""The chart's `sidecarResources`. The CPU covers 20 calls a second (docs/operate/size-sidecars.md)."""
 MIN_MEMORY_LIMIT = "32Mi"
 """Twice the minimum of `MESHQ_MAX_MEMORY`. With a lower default, the injection of every pod would fail."""
 RESOURCE_OPTIONS = {

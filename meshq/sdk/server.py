@@ -294,6 +294,9 @@ def run(app: ASGIApp) -> None:
     The application needs no port and no ASGI server. On the signal it gets no more messages, and running handlers have
     25 seconds to finish.
 
+    Leave the sidecar's MESHQ_APP_PORT unset. Every request has the client address 192.0.0.8, which identifies nobody.
+    If a caller disconnects, an application other than a `Service` receives `http.disconnect`, but is not cancelled.
+
     Args:
         app: A `Service`, or any ASGI 3 application: FastAPI, Starlette, Litestar, Quart or Django's ASGI handler.
 

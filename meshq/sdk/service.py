@@ -78,6 +78,8 @@ class Service(FastAPI):
     """A FastAPI application with event handlers, which is served over the link to its sidecar.
 
     Routes, routers, dependencies, middleware, exception handlers and the OpenAPI document are FastAPI's own.
+    Unlike in FastAPI, a JSON body needs no JSON content type, and each synchronous handler gets its own thread, up to
+    the sidecar's MESHQ_APP_CONCURRENCY. A handler that forgets to await a call fails, and its dependencies roll back.
 
     Args:
         name: The service name, as in the sidecar's MESHQ_SERVICE.
@@ -172,7 +174,9 @@ class Service(FastAPI):
     ) -> Callable[[F], F]:
         """Return a decorator that subscribes a function to an event.
 
-        The function takes the event's data, and any FastAPI dependencies.
+        The function takes the event's data, and any FastAPI dependencies. The data's type is a model or another JSON
+        type, `str` for text, or `bytes` for the raw body. In the OpenAPI document, the function is the operation
+        `POST /.meshq/on/<name>`, which other services cannot call.
 
         Args:
             event: An event name or pattern, with an optional major version (default: 1): `payments.settled@2` or

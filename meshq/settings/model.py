@@ -228,8 +228,8 @@ class Settings:
     blob_url: str = ""
     """The object store for jobs, results and events that exceed `MESHQ_MAX_BODY`: `s3://bucket/prefix` or
     `file:///path`. All services of a mesh need the same store. S3 credentials come from the `AWS_*` variables, and so
-    do the endpoint and region unless the URL has `?endpoint=` or `?region=`. Without a store, such messages are
-    rejected.
+    do the endpoint and region unless the URL has `?endpoint=` or `?region=`. `~/.aws` and `AWS_PROFILE` are not read.
+    For a private CA, set `SSL_CERT_FILE`. Without a store, such messages are rejected.
     """
     blob_retention: float = DEFAULT_RETENTION_SECONDS
     """The age, at least `1d`, after which this service deletes the objects that it stored at `MESHQ_BLOB_URL`, unless a

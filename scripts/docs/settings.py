@@ -40,6 +40,21 @@ COMPONENTS_BY_PATH = {
 }
 """The components that each source path belongs to. The first matching prefix applies."""
 COMPONENT_ORDER = ("sidecar", "control", "controller", "signals", "CLI", "SDK")
+COMMON_SETTINGS = (
+    "service",
+    "service_version",
+    "broker_url",
+    "registry_url",
+    "app_port",
+    "app_health",
+    "app_concurrency",
+    "app_timeout",
+    "retry",
+    "subscribe",
+)
+"""The settings that the page lists first, in this order."""
+INJECTED_SETTINGS = ("app_loopback", "pod_ips", "pod_ports", "capture", "cluster", "workload", "wait_for_config")
+"""The settings that only injection and the controller write."""
 LIST_ENTRY_LINKS = {
     "Subscription": "sidecar-api.md#subscriptions",
     "ExternalEvent": "amqp-mapping.md#events-for-amqp-consumers",
@@ -140,14 +155,16 @@ def _find_variable_names(source: Path) -> Iterator[str]:
 
 def render_parts(sidecar_schema: Schema) -> dict[str, str]:
     readers, docstrings = find_variable_readers(), read_field_docstrings(Settings)
-    sidecar_rows = []
+    rows_by_setting = {}
     for field in fields(Settings):
         variable, type_name = variable_name(field.name), SETTING_RULES[field.name].type_description
         default = field.default if field.default_factory is MISSING else field.default_factory()
         description = escape(docstrings[field.name])
         if others := [component for component in readers[variable] if component != "sidecar"]:
             description += f" Also read by: {', '.join(others)}."
-        sidecar_rows.append([f"`{variable}`", type_name, format_default(default, type_name), description])
+        rows_by_setting[field.name] = [f"`{variable}`", type_name, format_default(default, type_name), description]
+    common_rows = [rows_by_setting.pop(name) for name in COMMON_SETTINGS]
+    injected_rows = [rows_by_setting.pop(name) for name in INJECTED_SETTINGS]
     other_rows = [
         [f"`{name}`", variable.kind, variable.default, f"{variable.description} Read by: {', '.join(readers[name])}."]
         for name, variable in NON_SIDECAR_VARIABLES.items()
@@ -160,7 +177,9 @@ def render_parts(sidecar_schema: Schema) -> dict[str, str]:
     ]
     head = ["Variable", "Type", "Default", "Description"]
     return {
-        "sidecar": format_table(head, sidecar_rows),
+        "common": format_table(head, common_rows),
+        "sidecar": format_table(head, list(rows_by_setting.values())),
+        "injected": format_table(head, injected_rows),
         "others": format_table(head, other_rows),
         "lists": format_table(["Key", "Type of each entry"], list_rows),
     }

@@ -29,7 +29,7 @@ paths:
           in: header
           schema: *string
           description: >-
-            The [time to wait](../mesh/request-reply.md#timeouts) for the response headers, from `1ms` to `24h`. By default,
+            The [time to wait](../mesh/timeouts.md) for the response headers, from `1ms` to `24h`. By default,
             a call waits 30 s to start. A job waits this long for the broker or Redis
         - &deadline
           name: Meshq-Deadline
@@ -45,13 +45,13 @@ paths:
           name: Meshq-Priority
           in: header
           schema: {$ref: "#/components/schemas/Priority"}
-          description: "The priority in the queue. Default: `normal`"
+          description: "The priority in the queue, whose effect [depends on the broker](../jobs/limits.md#set-a-priority). It has none with `Meshq-Key`. Default: `normal`"
         - {name: Meshq-Host, in: header, schema: *string, description: The `Host` header to deliver to the app}
         - &idempotency-key
           name: Idempotency-Key
           in: header
           schema: *string
-          description: "[Deduplicates](../concepts/delivery-guarantees.md#idempotency) the request for 24 hours"
+          description: "[Deduplicates](../concepts/duplicates-and-order.md#idempotency-keys) the request for 24 hours"
         - name: Meshq-Idempotency-Generated
           in: header
           schema: *string
@@ -61,7 +61,7 @@ paths:
           in: header
           schema: *string
           description: >-
-            32 hex digits, set by the SDK on nested calls. [Pins](../jobs/lifecycle.md#a-full-redis) the stored response
+            32 hex digits, set by the SDK on nested calls. [Pins](limits.md#redis-quotas) the stored response
             until the calling app returns the same header on a successful response
         - name: Prefer
           in: header
@@ -85,13 +85,13 @@ paths:
         - name: Meshq-Label
           in: header
           schema: *string
-          description: Up to 8 [labels](../jobs/lifecycle.md#labels) of a job, as `name=value`, separated by commas
+          description: Up to 8 [labels](../jobs/lifecycle.md#find-a-job) of a job, as `name=value`, separated by commas
         - name: Meshq-Parent
           in: header
           schema: *string
           description: >-
             The `Meshq-Message-Id` of a running job, which makes the new job its
-            [child](../jobs/patterns.md#fan-out-with-child-jobs)
+            [child](../jobs/fan-out.md)
       requestBody:
         content: &any-content
           application/json: {schema: {}}
@@ -228,7 +228,7 @@ paths:
       parameters: [*job-id, *store-timeout]
       responses:
         "202":
-          description: The job may be running, and will be [aborted](../jobs/lifecycle.md#cancellation)
+          description: The job may be running, and will be [aborted](../jobs/lifecycle.md#cancel-a-job)
           headers: &id-header {Meshq-Message-Id: *message-id}
           content:
             application/json: {schema: {$ref: "#/components/schemas/Job"}}
@@ -727,7 +727,7 @@ components:
         maxCapacity: {type: integer, description: The configured concurrency limit.}
         capacityLearned: {type: [integer, "null"], description: "The learned concurrency limit, if it is lower."}
         admission:
-          description: The admission status, as in docs/concepts/resilience.md. Null for a client-only app.
+          description: The admission status, as in docs/reference/sidecar-api.md. Null for a client-only app.
           type: [object, "null"]
           required: [reason, limit]
           properties:

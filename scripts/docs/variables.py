@@ -34,19 +34,19 @@ NON_SIDECAR_VARIABLES = {
     "MESHQ_SERVICE_REGISTRY_URL": Variable(
         "URL",
         "",
-        "[One Redis login for all sidecars](../operate/rabbitmq-and-redis.md#share-one-redis-login), for a "
+        "[One Redis login for all sidecars](../operate/redis.md#share-one-redis-login), for a "
         "server on which meshq cannot create users. If unset, each service gets its own user.",
     ),
     "MESHQ_SCHEDULES": Variable(
         "flag",
         "",
-        "Whether `meshq control` sends the jobs of [schedules](../jobs/patterns.md#run-jobs-on-a-schedule). By default it does, unless "
+        "Whether `meshq control` sends the jobs of [schedules](../jobs/schedules.md). By default it does, unless "
         "`MESHQ_SERVICE_REGISTRY_URL` is set.",
     ),
     "MESHQ_BACKLOG_BYTES": Variable(
         "size",
         "`1GiB`",
-        "The [size limit](../concepts/resilience.md#the-backlog-limit-in-bytes) for each service's queued jobs, and "
+        "The [size limit](../concepts/overload.md#the-backlog-limit-in-bytes) for each service's queued jobs, and "
         "separately for its queued events.",
     ),
     "MESHQ_API_READ_TOKEN": Variable(

@@ -11,7 +11,7 @@ FILES = (
     "docs/install.md",
     "docs/mesh/index.md",
     "docs/mesh/inject-sidecars.md",
-    "docs/mesh/gateway.md",
+    "docs/reference/gateway-api.md",
 )
 _VERSION = re.compile(
     r"(?P<prefix>^version: |^appVersion: |meshq(-sidecar)?[ :-]|\$name:)\d+\.\d+\.\d+\w*", re.MULTILINE

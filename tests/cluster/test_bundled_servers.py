@@ -389,7 +389,7 @@ def test_peer_connections_cross_nodes_and_fall_back_under_a_network_policy(
     wait_for_finding(f"shop.{SHOP} cannot open peer connections to pricing.{SHOP} the peer port is unreachable")
     assert read_caller_metric("meshq_peer_connections") == 0
 
-    # The rule from docs/mesh/request-reply.md.
+    # The rule from docs/mesh/peer-connections.md.
     callers = {"podSelector": {"matchLabels": {"meshq.io/service": "shop"}}}
     network_policy["spec"]["ingress"] = [{"from": [callers], "ports": [{"port": 3604, "protocol": "TCP"}]}]
     apply(network_policy)
@@ -717,7 +717,7 @@ def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Repor
 def test_server_rollouts_that_replace_certificate_and_ca_fail_no_call(
     mesh: None, undo: ExitStack, report: Report
 ) -> None:
-    """Follows docs/operate/access.md."""
+    """Follows docs/operate/certificates.md."""
 
     def update(values: dict[str, str]) -> None:
         patch = json.dumps({"stringData": values})

@@ -25,7 +25,7 @@ This page lists the HTTP clients and servers that have been tested with meshq.
 ## Method
 
 Each client called an app on each server in three ways: directly, through an intercepted port, and by mesh host name.
-[Request-reply](../mesh/request-reply.md) explains these addressing modes. Each pair ran {len(REQUEST_CASES)} test requests, covering:
+The last two are [addressing modes](../mesh/addressing-modes.md). Each pair ran {len(REQUEST_CASES)} test requests, covering:
 
 - every HTTP method, with JSON and binary bodies of up to 1 MiB;
 - redirects that the client follows, and the statuses 204, 304 and 404;

@@ -1,4 +1,4 @@
-"""The procedure in docs/operate/maintenance.md, with directories in place of volumes."""
+"""The procedure in docs/operate/back-up.md, with directories in place of volumes."""
 
 import json
 import shutil

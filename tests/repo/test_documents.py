@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support import ROOT
 from tests.support.documents import code_blocks, extract_files
@@ -51,7 +52,7 @@ def test_relative_links_in_markdown_resolve(page: Path) -> None:
 def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: Path) -> None:
     blocks = [
         *code_blocks(ROOT / "docs" / "develop" / "write-a-service.md"),
-        *code_blocks(ROOT / "docs" / "develop" / "test-services.md", section="Test your services"),
+        *code_blocks(ROOT / "docs" / "develop" / "test-services.md"),
     ]
     for name, text in extract_files(blocks):
         (tmp_path / name).write_text(text)
@@ -86,3 +87,30 @@ def test_search_tutorial_quotes_its_tested_example() -> None:
     for block in code_blocks(ROOT / "docs" / "jobs" / "document-search.md"):
         if block.language in ("python", "yaml"):
             assert " ".join(block.text.split()) in source
+
+
+def test_model_guide_configures_the_tested_recipe_locally_and_in_kubernetes() -> None:
+    (recipe,) = code_blocks(ROOT / "examples" / "llm" / "README.md", section="Serve a real model")
+    (tested_app,) = yaml.safe_load(recipe.text)["apps"]
+    blocks = code_blocks(ROOT / "docs" / "develop" / "serve-a-model.md")
+    mesh, pod, mesh_service = (yaml.safe_load(block.text) for block in blocks if block.language == "yaml")
+
+    app = mesh["apps"][-1]
+    assert app == {**tested_app, "route": {"timeout": "10m"}}
+    assert pod["metadata"]["annotations"] == {"meshq.io/app-max-open": str(app["sidecar"]["appMaxOpen"])}
+    assert pod["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"] == app["health"]
+    assert mesh_service["spec"] == {"scale": app["scale"], "route": app["route"]}
+
+
+def test_ingress_guide_matches_its_tested_examples() -> None:
+    page = ROOT / "docs" / "mesh" / "ingress-controllers.md"
+    objects = {
+        (item["kind"], item["metadata"]["name"]): item
+        for file in re.findall(r"-f (examples/\S+)", page.read_text())
+        for item in yaml.safe_load_all((ROOT / file).read_text())
+    }
+    (flag,) = (block.text.strip() for block in code_blocks(page) if block.language == "text")
+
+    assert flag in objects["Deployment", "traefik"]["spec"]["template"]["spec"]["containers"][0]["args"]
+    for name, usage in (("greeter", "=greeter:{port}'"), ("traefik", "service/traefik 8080:{port}\n")):
+        assert usage.format(**objects["Service", name]["spec"]["ports"][0]) in page.read_text()

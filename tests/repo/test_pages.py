@@ -31,9 +31,10 @@ def test_api_reference_includes_every_exported_name(package: str, page: str) -> 
     assert set(import_module(package).__all__) - {"__version__", *included} == set()
 
 
-def test_site_navigation_lists_every_page_once() -> None:
+def test_site_navigation_lists_every_page_once_except_the_internals() -> None:
     listed = re.findall(r": ([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
-    assert sorted(listed) == sorted(page.relative_to(ROOT / "docs").as_posix() for page in ROOT.glob("docs/**/*.md"))
+    pages = [page.relative_to(ROOT / "docs").as_posix() for page in ROOT.glob("docs/**/*.md")]
+    assert sorted(listed) == sorted(page for page in pages if not page.startswith("internals/"))
 
 
 @pytest.mark.slow
@@ -65,26 +66,34 @@ def read_sections(page: Path, prefix: str) -> dict[str, str]:
     return dict(re.findall(rf"^({re.escape(prefix)}[^\n]+)(.*?)(?=^#|\Z)", page.read_text(), re.MULTILINE | re.DOTALL))
 
 
+def read_invariants() -> dict[int, str]:
+    """Return the title of each invariant in the table of the guarantees page, by number."""
+    rows = re.findall(r"^\| (\d+) \| \*\*(.+?)\.\*\*", GUARANTEES_PAGE.read_text(), re.MULTILINE)
+    return {int(number): title for number, title in rows}
+
+
+def test_documented_invariants_are_those_that_the_simulation_checks() -> None:
+    assert set(read_invariants()) == set(CHECKS.values())
+
+
 @pytest.mark.parametrize("number", sorted(set(CHECKS.values())))
 def test_invariant_links_to_its_checks_a_planted_bug_and_a_real_server_test(number: int) -> None:
     """The test of citations below checks that the real-server tests exist."""
-    (heading,) = read_sections(GUARANTEES_PAGE, prefix=f"## {number}. ")
-    evidence = read_sections(EVIDENCE_PAGE, prefix="## ")[heading]
+    evidence = read_sections(EVIDENCE_PAGE, prefix="## ")[f"## {number}. {read_invariants()[number]}"]
     table, real_server_tests = evidence.split("On real servers:")
     checks = {check.__name__ for check in CHECKS if CHECKS[check] == number}
     bugs = {name for name, bug in PLANTED_BUGS.items() if CHECKS[bug.check] == number}
 
-    assert f"{EVIDENCE_PAGE.name}#{number}-" in GUARANTEES_PAGE.read_text()
     assert set(re.findall(r"`([^`]+)`", table)) == checks | bugs
     assert CITED_TEST.search(real_server_tests)
 
 
 def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
-    guarantees = read_sections(GUARANTEES_PAGE, prefix="### ")
+    guarantees = read_sections(EVIDENCE_PAGE, prefix="### ")
     assert guarantees
     tested = [
         heading
-        for heading, text in read_sections(EVIDENCE_PAGE, prefix="### ").items()
+        for heading, text in guarantees.items()
         if any(runs_in_main_suite(*test) for test in CITED_TEST.findall(text))
     ]
     assert tested == list(guarantees)
@@ -95,7 +104,7 @@ def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
     [
         ROOT / "README.md",
         ROOT / "CONTRIBUTING.md",
-        ROOT / "docs/concepts/security.md",
+        *sorted(ROOT.glob("docs/concepts/*.md")),
         *sorted(ROOT.glob("docs/internals/*.md")),
     ],
     ids=lambda page: str(page.relative_to(ROOT)),

@@ -19,7 +19,7 @@ def code_blocks(page: Path, *, section: str | None = None) -> Iterator[CodeBlock
     if section is not None:
         markdown = markdown[markdown.index(f"## {section}\n") :].partition("\n## ")[0]
     for before, language, text in re.findall(r"([^\n]*)\n\n```(\w+)\n(.*?)^```$", markdown, re.DOTALL | re.MULTILINE):
-        filename_match = re.search(r"`([\w.]+)`:$", before)
+        filename_match = re.search(r"`([\w.]+|\w+/\w+\.\w+)`:$", before)
         yield CodeBlock(language, text, filename_match[1] if filename_match else "")
 
 

@@ -158,7 +158,7 @@ def apply(
             exit_with_error(
                 EXIT_FAILURE,
                 f"nothing was changed, because `meshq controller` manages these services: {' '.join(conflicts)}",
-                "remove them from the file, or take them over with --adopt: see docs/operate/access.md",
+                "remove them from the file, or take them over with --adopt: see docs/reference/access-policy.md",
             )
         is_persistent = changes.apply(prune)
     write_output(rows, _changes_table, output)

@@ -36,7 +36,7 @@ MAX_OVERHEAD_BYTES = 128 * 1024
 class RetentionLimits(NamedTuple):
     """The store's size limit and retention times for one mesh. All times are in seconds.
 
-    The quotas suit a Redis with a `maxmemory` of 512 MiB, and scale with it (docs/jobs/lifecycle.md, "A full Redis").
+    The quotas suit a Redis with a `maxmemory` of 512 MiB, and scale with it (docs/reference/limits.md, "Redis quotas").
     """
 
     max_bytes: int = 256 * 1024 * 1024

@@ -10,7 +10,7 @@ CONNECTIONS_PER_SIDECAR = 2
 CHANNELS_PER_SIDECAR = 8
 """The number of broker channels that a sidecar opens if its app serves one major version.
 
-docs/operate/rabbitmq-and-redis.md, "Size the broker", lists the features that need more.
+docs/operate/size-servers.md lists the features that need more.
 """
 
 
@@ -46,7 +46,7 @@ SHARED_LOGIN_WARNING = Finding(
     CheckStatus.WARNING,
     "all services share one Redis login (MESHQ_SERVICE_REGISTRY_URL)",
     "any service can change any route policy, including its `allow` list, read other services' results, and forge "
-    'their callbacks (docs/concepts/security.md, "A shared Redis login")',
+    'their callbacks (docs/concepts/threat-model.md, "A shared Redis login")',
 )
 
 

@@ -29,7 +29,7 @@ controlSecret: ""
 # one named meshq-control, which assumes the default `managementUrl`.
 secret: ""
 # One Redis login that the controller copies to every service's Secret, for a managed Redis without `ACL` or Sentinels
-# with a password. Redis then no longer isolates the services (docs/operate/rabbitmq-and-redis.md). If empty,
+# with a password. Redis then no longer isolates the services (docs/operate/redis.md). If empty,
 # each service gets its own user.
 serviceRegistryUrl: ""
 # The name of a Secret whose ca.crt is the CA of your own RabbitMQ and Redis. A public CA is needed only if the other
@@ -126,7 +126,7 @@ webhook:
   classic: false
   # Use cert-manager to issue the webhook's certificate (recommended if it is installed). Otherwise the webhook issues
   # and renews its own, and needs permission to patch its MutatingWebhookConfiguration
-  # (see docs/concepts/security.md).
+  # (see docs/concepts/privileges.md).
   certManager: false
   # The container's resources.
   resources: {requests: {cpu: 50m, memory: 192Mi}, limits: {memory: 512Mi}}
@@ -205,7 +205,7 @@ securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
 
 # For clusters without RabbitMQ or Redis. Both keep their data when meshq is uninstalled. Services reach them as
 # amqps://meshq-rabbitmq.meshq and rediss://meshq-redis.meshq (the part after the dot is the namespace). They accept only
-# TLS, with the certificate in the Secret meshq-tls (docs/operate/access.md).
+# TLS, with the certificate in the Secret meshq-tls (docs/operate/certificates.md).
 
 # The administrator password of both bundled servers: at least 16 letters or digits. If empty, passwords are generated in
 # the cluster and stored in the Secrets meshq-rabbitmq and meshq-redis. Do not change it after the first installation:

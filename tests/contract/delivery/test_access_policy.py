@@ -177,7 +177,7 @@ def test_scheduled_job_passes_allow_and_stores_its_result_with_restricted_users(
 
 @pytest.mark.long  # tests/unit/test_composition.py covers rotation without load
 def test_password_rotation_under_load_loses_no_call(policy_file: PolicyFile, tmp_path: Path) -> None:
-    """Follows docs/operate/access.md, "Rotate passwords": first update each Secret, then the servers."""
+    """Follows docs/operate/passwords.md, "Rotate passwords": first update each Secret, then the servers."""
     policy_file.write(shop={"calls": ["orders"]}, orders={})
     assert policy_file.run("apply").code == 0
     put_policies(

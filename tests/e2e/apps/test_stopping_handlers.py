@@ -1,4 +1,4 @@
-"""The Node.js and uvicorn handlers of docs/jobs/lifecycle.md stop when their job is cancelled or times out."""
+"""The Node.js and uvicorn handlers of docs/jobs/stop-handlers.md stop when their job is cancelled or times out."""
 
 import json
 import sys
@@ -46,7 +46,7 @@ LONG_DOCUMENT = json.dumps([1] * 10_000)
 
 @pytest.fixture(autouse=True)
 def write_apps(tmp_path: Path) -> None:
-    blocks = code_blocks(ROOT / "docs/jobs/lifecycle.md", section="Stop a handler on Node.js or uvicorn")
+    blocks = code_blocks(ROOT / "docs/jobs/stop-handlers.md")
     for name, text in extract_files(blocks):
         (tmp_path / name).write_text(text)
     (tmp_path / "convert.mjs").write_text(NODE_CONVERTER)

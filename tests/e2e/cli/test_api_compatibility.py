@@ -1,4 +1,4 @@
-"""Runs the recipe in docs/develop/test-services.md, with the oasdiff that `make` builds."""
+"""Runs the recipe in docs/develop/check-an-api.md, with the oasdiff that `make` builds."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ from tests.support.servers.requirements import MissingRequirementError
 pytestmark = pytest.mark.long
 
 TOOLS = ROOT / "build" / "tools"
-BLOCKS = list(code_blocks(ROOT / "docs" / "develop" / "test-services.md", section="Check API compatibility"))
+BLOCKS = list(code_blocks(ROOT / "docs" / "develop" / "check-an-api.md"))
 SERVICE = dict(extract_files(BLOCKS))["orders.py"]
 INSTALL, SAVE, CHECK = (block.text for block in BLOCKS if block.language == "sh")
 

@@ -1,4 +1,4 @@
-"""Runs examples/compose with Docker Compose, as docs/operate/deploy.md does."""
+"""Runs examples/compose with Docker Compose, as docs/operate/compose-and-hosts.md does."""
 
 import subprocess
 from collections.abc import Callable, Iterator

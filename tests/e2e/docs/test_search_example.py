@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.browser
 
 SAMPLES = EXAMPLES / "search" / "samples"
-LONG_DOCUMENT = ROOT / "docs" / "concepts" / "security.md"
+LONG_DOCUMENT = ROOT / "docs" / "internals" / "guarantee-tests.md"
 MESH_EDITS = {
     "0 3 * * *": "* * * * *",
     "max: 2, idle: 30s": "max: 1, idle: 5s",

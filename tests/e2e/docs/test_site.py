@@ -44,8 +44,8 @@ def page() -> Iterator["Page"]:
         ("service discovery", {"concepts/service-discovery"}),
         ("request-reply", {"mesh/request-reply"}),
         ("canary", {"mesh/versions"}),
-        ("backpressure", {"concepts/resilience"}),
-        ("circuit breaker", {"concepts/resilience"}),
+        ("backpressure", {"concepts/overload"}),
+        ("circuit breaker", {"concepts/retries"}),
     ],
 )
 def test_first_search_result_is_the_page_about_the_term(page: "Page", term: str, pages: set[str]) -> None:

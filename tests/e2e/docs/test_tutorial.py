@@ -34,11 +34,11 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def install(requirement: str, venv: Path) -> dict[str, str]:
-    """Install a requirement at the locked versions in a new environment, and return the variables that activate it."""
+def install(venv: Path, *packages: str) -> dict[str, str]:
+    """Install packages at the locked versions in a new environment, and return the variables that activate it."""
     uv = [sys.executable, ROOT / "scripts" / "run_uv.py", "--quiet"]
     subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
-    subprocess.run([*uv, "pip", "install", "--python", venv, "-c", ROOT / "requirements.lock", requirement], check=True)
+    subprocess.run([*uv, "pip", "install", "--python", venv, "-c", ROOT / "requirements.lock", *packages], check=True)
     return {"PATH": f"{venv / 'bin'}{os.pathsep}{os.defpath}", "VIRTUAL_ENV": str(venv), "PYTHONPATH": ""}
 
 
@@ -62,8 +62,8 @@ def apply_diff(file: Path, diff: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
-def check_command(command: str, expected: list[str], folder: Path, activated: dict[str, str]) -> None:
-    """Run a shell command, and compare its output with the page."""
+def check_command(command: str, expected: list[str], folder: Path, activated: dict[str, str]) -> str:
+    """Run a shell command, compare its output with the page, and return the output."""
     deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
     while True:
         done = subprocess.run(
@@ -77,7 +77,7 @@ def check_command(command: str, expected: list[str], folder: Path, activated: di
             check=False,
         )
         if done.returncode == 0 and re.fullmatch(output_pattern("\n".join(expected)), done.stdout.strip(), re.DOTALL):
-            return
+            return done.stdout.strip()
         # The test runs faster than a reader and may overtake a message in flight, so it retries queries.
         assert command.startswith(READ_ONLY_COMMANDS), f"$ {command}\n{done.stdout}"
         assert time.monotonic() < deadline, f"$ {command}\n{done.stdout}"
@@ -86,24 +86,41 @@ def check_command(command: str, expected: list[str], folder: Path, activated: di
 @pytest.mark.parametrize(("extra", "command"), [("", "python -c 'import orders, inventory'"), ("[testing]", "pytest")])
 def test_quickstart_project_works_without_the_cli(wheel: Path, tmp_path: Path, extra: str, command: str) -> None:
     project = shutil.copytree(ROOT / "meshq" / "dev" / "template", tmp_path / "shop")
-    check_command(command, ["..."], project, install(f"{wheel}{extra}", tmp_path / "venv"))
+    check_command(command, ["..."], project, install(tmp_path / "venv", f"{wheel}{extra}"))
 
 
 @pytest.fixture(scope="module")
 def activated(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The variables that activate an environment with the CLI and curl."""
     venv = tmp_path_factory.mktemp("cli") / "venv"
-    variables = install(f"{wheel}[cli]", venv)
+    variables = install(venv, f"{wheel}[cli]")
     (venv / "bin" / "curl").symlink_to(require_program("curl"))
     return variables
 
 
+def add_programs(activated: dict[str, str], programs: list[str]) -> dict[str, str]:
+    """Return a copy of the variables, with the directories of the required programs at the end of PATH."""
+    folders = [str(Path(require_program(name)).parent) for name in programs]
+    return {**activated, "PATH": os.pathsep.join([activated["PATH"], *folders])}
+
+
 @pytest.mark.parametrize(
-    "pages",
-    [["develop/index.md", "develop/tutorial.md"], ["jobs/index.md"], ["events/index.md"]],
-    ids=["develop", "jobs", "events"],
+    ("pages", "programs"),
+    [
+        pytest.param(["develop/index.md", "develop/tutorial.md"], [], id="develop"),
+        pytest.param(["jobs/index.md"], [], id="jobs"),
+        pytest.param(["events/index.md"], [], id="events"),
+        pytest.param(["develop/nodejs.md"], ["node"], id="nodejs"),
+        pytest.param(["develop/go.md"], ["go", "jq"], id="go"),
+        pytest.param(["develop/django.md"], ["curl", "jq"], id="django"),
+    ],
 )
-def test_walkthrough_prints_documented_output(activated: dict[str, str], tmp_path: Path, pages: list[str]) -> None:
+def test_walkthrough_prints_documented_output(
+    wheel: Path, activated: dict[str, str], tmp_path: Path, pages: list[str], programs: list[str]
+) -> None:
+    activated = add_programs(activated, programs)
+    if "go" in programs:  # with an empty cache, compiling the standard library can exceed a command's timeout
+        subprocess.run(["go", "build", "net/http", "encoding/json"], env=environment(**activated), check=True)
     first_port = free_port_block()
     folder = tmp_path
     (tmp_path / "pytest.ini").write_text("[pytest]\n")  # else pytest looks for settings in every folder above
@@ -113,16 +130,23 @@ def test_walkthrough_prints_documented_output(activated: dict[str, str], tmp_pat
             if block.language == "diff":
                 apply_diff(folder / block.file, block.text)
             elif block.file:
-                (folder / block.file).write_text(block.text)
+                (folder / block.file).write_text(block.text.replace(":3600", f":{first_port}"))
             elif block.language == "python":  # an excerpt from the generated project
                 assert any(block.text in file.read_text() for file in folder.glob("*.py")), block.text
             elif block.language == "text":  # output in the first terminal
                 assert dev is not None
                 for line in block.text.splitlines():
                     dev.wait_for(output_pattern(line))
-            for command, expected in parse_steps(block.text) if block.language == "console" else ():
+            for documented, expected in parse_steps(block.text) if block.language == "console" else ():
+                command = documented.replace(":3600", f":{first_port}")
                 if command.startswith("cd "):
                     folder /= command.removeprefix("cd ")
+                elif command.startswith("pip install "):  # in a new environment, because the pages share theirs
+                    variables = install(tmp_path / ".venv", f"{wheel}[cli]", *command.split()[2:])
+                    activated = add_programs(variables, programs)
+                elif assignment := re.fullmatch(r"(\w+)=\$\((.+)\)", command):
+                    name, source = assignment.groups()
+                    activated[name] = check_command(source, ["..."], folder, activated)
                 elif command.startswith("meshq dev"):
                     first_terminal.close()
                     reassign_ports(folder / "mesh.yaml", first_port)
@@ -131,4 +155,4 @@ def test_walkthrough_prints_documented_output(activated: dict[str, str], tmp_pat
                     for line in expected:
                         dev.wait_for(output_pattern(line))
                 else:
-                    check_command(command.replace(":3600", f":{first_port}"), expected, folder, activated)
+                    check_command(command, expected, folder, activated)

@@ -168,7 +168,7 @@ def test_calls_jobs_and_events_cross_clusters_and_follow_a_moved_service(world: 
     mail.app.wait_handled("/placed")
     assert set(world.snapshot().capture_tables) == {"meshq-capture-prod_shop", "meshq-capture-prod-2_tools"}
 
-    # The steps of docs/operate/deploy.md.
+    # The steps of docs/operate/move-services.md.
     share_events(blue, "tools", resource="orders")
     blue.add_pod("tools", "mail")
     until(lambda: list_warnings(blue) == {"UserConflict"})

@@ -100,12 +100,12 @@ async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
-    """A service account with the RBAC rules in docs/mesh/gateway-api.md, and our GatewayClass."""
+    """A service account with the RBAC rules in docs/reference/gateway-api.md, and our GatewayClass."""
     kube.install_gateway_api()
     kube.kubectl("apply", "-f", str(CHART_DIR / "crds" / "gatewaypolicies.yaml"))
     kube.kubectl("wait", "--for=condition=Established", "crd/gatewaypolicies.meshq.io")
     kube.make_namespaces("infra", "web", "shop")
-    files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "mesh" / "gateway-api.md")}
+    files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "reference" / "gateway-api.md")}
     kube.apply(*yaml.safe_load_all(files["access.yaml"]), *yaml.safe_load_all(files["services.yaml"]))
     wait_for(lambda: can_list_routes(kube), WAIT_TIMEOUT_SECONDS, "the rights of the gateway")
     kube.apply(
@@ -279,7 +279,8 @@ async def test_documented_policies_are_accepted_and_a_null_closes_the_route(
     jwks = "http://keycloak.auth.svc:8080/realms/shop/protocol/openid-connect/certs"
     settings = f"service: infra/gateway, httpJwksUrls: ['{jwks}']"
     gateway = RunningGateway(tmp_path, f"kubernetes: {{{settings}}}", account)
-    blocks = code_blocks(ROOT / "docs" / "mesh" / "gateway-api.md", section="Protect Kubernetes routes")
+    guides = ROOT / "docs" / "mesh"
+    blocks = [*code_blocks(guides / "protect-routes.md"), *code_blocks(guides / "forward-auth.md")]
     objects = [
         item for block in blocks if block.text.startswith("apiVersion") for item in yaml.safe_load_all(block.text)
     ]
@@ -298,7 +299,7 @@ async def test_documented_policies_are_accepted_and_a_null_closes_the_route(
 
     role, binding = (
         item
-        for block in code_blocks(ROOT / "docs" / "mesh" / "gateway-api.md")
+        for block in code_blocks(ROOT / "docs" / "reference" / "gateway-api.md")
         if block.file == "access.yaml"
         for item in yaml.safe_load_all(block.text)
         if item["metadata"]["name"] == "meshq-gateway-secrets"

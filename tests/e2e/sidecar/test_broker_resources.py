@@ -1,4 +1,4 @@
-"""Compares the broker resource formula in docs/operate/rabbitmq-and-redis.md with a real broker's counts."""
+"""Compares the broker resource formula in docs/operate/size-servers.md with a real broker's counts."""
 
 from collections import Counter
 from pathlib import Path

@@ -455,8 +455,8 @@ def test_every_command_has_examples_and_untruncated_summary(program: Any) -> Non
 
 START_PAGE_COMMANDS = [
     command
-    for section in ("mesh", "operate")
-    for block in code_blocks(ROOT / "docs" / section / "index.md")
+    for page in ("mesh/index.md", "operate/index.md", "operate/deploy.md")
+    for block in code_blocks(ROOT / "docs" / page)
     for command in re.findall(r"^meshq ([^#\n]+)", block.text, re.MULTILINE)
 ]
 

@@ -68,7 +68,8 @@ async def test_reason_ends_with_the_pause_before_the_next_heartbeat(harness: Har
 
 
 def test_every_reason_is_described_and_documented() -> None:
-    page = (ROOT / "docs/concepts/resilience.md").read_text()
+    page = (ROOT / "docs/reference/sidecar-api.md").read_text()
+    section = page.partition("\n### Admission status\n")[2].partition("\n#")[0]
     for reason in filter(None, AdmissionReason):
         assert describe_reasons([reason]) != reason
-        assert f"`{reason}`" in page
+        assert f"`{reason}`" in section

@@ -78,7 +78,7 @@ def test_check_without_its_data_is_reported_as_unchecked_instead_of_passing() ->
 
 
 def test_broker_check_reports_required_queues_connections_and_channels() -> None:
-    """docs/operate/rabbitmq-and-redis.md computes the same example."""
+    """docs/operate/size-servers.md computes the same example."""
     messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]
     for need in ("101 queues", "60 connections", "240 channels"):
         assert f"the mesh needs about {need} for 10 services in 30 instances" in messages

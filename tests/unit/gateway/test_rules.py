@@ -152,7 +152,7 @@ def test_http2_is_enabled_by_default_only_on_tls_listeners() -> None:
 
 
 def test_config_examples_in_tls_and_authentication_guide_are_valid() -> None:
-    blocks = code_blocks(ROOT / "docs" / "mesh" / "gateway.md", section="Configure TLS and authentication")
+    blocks = code_blocks(ROOT / "docs" / "mesh" / "gateway-tls.md")
     assert [parse_config(block.text) for block in blocks if block.language == "yaml"]
 
 

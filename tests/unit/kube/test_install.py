@@ -169,7 +169,7 @@ def test_only_the_production_profile_passes_the_memory_check_for_5000_pods(
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     """The control API gets its settings from the Secret that `meshq policy render` makes."""
     guides = BROKER_CONFIG.parent / "docs" / "operate"
-    blocks = [block.text for page in ("deploy.md", "access.md") for block in code_blocks(guides / page)]
+    blocks = [block.text for page in ("deploy.md", "access-policy.md") for block in code_blocks(guides / page)]
     own_servers, with_servers = (text for text in blocks if text.startswith("# values.yaml"))
     (policy,) = (text for text in blocks if text.startswith("# policy.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
@@ -283,8 +283,9 @@ def test_broker_is_ready_only_while_it_listens_and_has_a_majority() -> None:
 
 
 def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
-    guides = BROKER_CONFIG.parent / "docs" / "mesh"
-    blocks = [*code_blocks(guides / "gateway.md"), *code_blocks(guides / "gateway-api.md")]
+    docs = BROKER_CONFIG.parent / "docs"
+    pages = [*docs.glob("mesh/gateway*.md"), docs / "mesh/replace-ingress-nginx.md", docs / "reference/gateway-api.md"]
+    blocks = [block for page in pages for block in code_blocks(page)]
     documented = [yaml.safe_load(block.text)["gateway"] for block in blocks if block.text.startswith("# values.yaml")]
     assert documented
     file = tmp_path / "gateway.yaml"

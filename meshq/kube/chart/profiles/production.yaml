@@ -1,5 +1,5 @@
 # The values of `meshq install --profile production`: resources for hundreds of services and thousands of pods.
-# docs/operate/rabbitmq-and-redis.md has the sizing formulas, and the sizes that have been tested.
+# docs/operate/size-servers.md has the sizing formulas, and the sizes that have been tested.
 priorityClass: {name: meshq, create: true}
 control:
   requireReadToken: true
