@@ -1,4 +1,4 @@
-"""Deletes the stored bodies that no message needs any more (docs/internals/claim-check.md, "The sweep").
+"""Deletes the stored bodies that no message needs any more (docs/internals/stored-bodies.md, "The sweep").
 
 A large body is kept in an object store, and its message carries only a reference. If such an object is left behind, the
 broker cannot be asked whether a message still refers to it. So once an hour, one instance of the writing service

@@ -1,4 +1,4 @@
-"""Copies and deletes the stored bodies of dead letters (docs/internals/claim-check.md, "Authorisation").
+"""Copies and deletes the stored bodies of dead letters (docs/internals/stored-bodies.md, "Authorisation").
 
 A large body is kept in an object store, and the message carries only its key. The key names
 the body's writer, recipient and message. A receiver reads the body only if these match the message that it got, so a

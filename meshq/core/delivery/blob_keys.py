@@ -1,4 +1,4 @@
-"""The keys of stored bodies, and the rule for who may use one (docs/internals/claim-check.md).
+"""The keys of stored bodies, and the rule for who may use one (docs/internals/stored-bodies.md).
 
 A body that is too large for the broker goes to an object store, and its message carries a reference with the object's
 key. A sender could name any key, to make the receiver read or delete another service's object. So the key states which

@@ -119,7 +119,7 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     key: Annotated[str, Meta(min_length=1, max_length=MAX_ORDERING_KEY_LENGTH)] = field(name="x", default="")
     """The ordering key."""
     blob: BlobRef | None = field(name="bl", default=None)
-    """The body, if it is in the object store (docs/internals/claim-check.md)."""
+    """The body, if it is in the object store (docs/internals/stored-bodies.md)."""
     may_recur: bool = field(name="mr", default=False)
     """Whether an identical message can be new work, and so must not be dropped as a copy."""
 

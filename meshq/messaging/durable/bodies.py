@@ -1,7 +1,7 @@
 """Stores a large body on the sender's side: it goes to the object store, and its message carries a reference.
 
 A *layer* is a middleware function: it gets a message and `inner`, the next handler. This one deletes the object again
-if the message is certain not to be delivered. See docs/internals/claim-check.md.
+if the message is certain not to be delivered. See docs/internals/stored-bodies.md.
 """
 
 from msgspec.structs import replace

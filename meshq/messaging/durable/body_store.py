@@ -1,4 +1,4 @@
-"""Moves the bodies of large durable messages to and from the object store (docs/internals/claim-check.md).
+"""Moves the bodies of large durable messages to and from the object store (docs/internals/stored-bodies.md).
 
 The message carries only a `BlobRef`. An object that is not deleted here is left to the hourly sweep (blob_sweeper.py).
 """

@@ -1,4 +1,4 @@
-"""The receiver's handling of stored bodies (docs/internals/claim-check.md).
+"""The receiver's handling of stored bodies (docs/internals/stored-bodies.md).
 
 A body that is too large for the broker is in an object store, and the message carries only a `BlobRef`. The sender
 chooses that reference, so it is checked: a forged one could read or delete another message's body.
