@@ -165,7 +165,7 @@ async def play(mesh: DevMesh, deadline: float) -> None:
     say("[dim]Set-up: one plain HTTP app (4 workers, 0.2 s a call, 1 s to start), directly and")
     say("[dim]on meshq's embedded broker. The same client sends both loads, without retries.")
     if SLOWDOWN > 1:
-        say(f"[yellow]This machine is busy, so the calls and the app run {SLOWDOWN} times slower than described.")
+        say(f"[yellow]This machine is busy: calls and app run {SLOWDOWN} times slower than described.")
     results = []
     for number, (scene, seconds) in enumerate(SCENES, 1):
         title, _, *introduction = map(str.strip, scene.__doc__.strip().splitlines())

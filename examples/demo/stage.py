@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import shutil
 import signal
@@ -18,15 +19,18 @@ from typing import Any
 
 HERE = Path(__file__).parent
 TIMEOUT_SECONDS = 300
+AVERAGE_CORES = 0.3
+"""The measured CPU use of the whole demo at full speed."""
 
 
 def measure_slowdown() -> int:
-    """Return how many times slower a process runs than it would with a core of its own."""
+    """Return by how much to slow down, so that the CPU time that a process gets on this machine is enough."""
     started_at = time.monotonic()
     cpu_seconds = time.process_time()
     while time.monotonic() - started_at < 0.3:
         pass
-    return round((time.monotonic() - started_at) / (time.process_time() - cpu_seconds))
+    available_cores = (time.process_time() - cpu_seconds) / (time.monotonic() - started_at)
+    return math.ceil(AVERAGE_CORES / available_cores)
 
 
 SLOWDOWN = measure_slowdown()
