@@ -92,8 +92,8 @@ async def test_either_cancellation_or_start_wins_when_they_race(stores: StoreBac
 async def test_cancellation_of_held_job_is_reported_to_its_instance_and_prevents_a_retry(stores: StoreBackend) -> None:
     store = await stores.connect()
     await apply(store, "j1", held(JobState.RUNNING), CANCEL)
-    reported = await store.update_jobs("ocr", "front", {"j1": Read(), "unknown": Read()})
-    assert {job_id: record.state for job_id, record in reported.items()} == {"j1": JobState.RUNNING}
+    records = await store.update_jobs("ocr", "front", {"j1": Read(), "unknown": Read()})
+    assert {job_id: record.state for job_id, record in records.items()} == {"j1": JobState.RUNNING}
     record = await apply(store, "j1", reported(JobState.RETRYING), held(instance="b"))
     assert record
     assert record.state == JobState.CANCELLED
