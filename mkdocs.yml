@@ -43,6 +43,7 @@ markdown_extensions:
         - {name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format ""}
 
 plugins:
+  - meta  # reads docs/internals/.meta.yml
   - search
   - mkdocstrings:
       handlers:
