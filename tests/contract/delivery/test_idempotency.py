@@ -45,7 +45,8 @@ async def test_call_with_an_idempotency_key_is_not_processed_while_redis_is_down
         return await pay() == 200
 
     await asyncio.to_thread(fault_redis.kill)
-    assert (await pay(), orders.app.requests) == (503, [])
+    expired = await checkout.call("orders", "POST /", headers={"Idempotency-Key": "k", "Meshq-Timeout": "3s"})
+    assert (expired.error, orders.app.requests) == ("deadline", [])
 
     await asyncio.to_thread(fault_redis.start)
     await harness.until(is_paid)

@@ -166,7 +166,9 @@ def test_calls_jobs_and_events_cross_clusters_and_follow_a_moved_service(world: 
     publish(orders)
     mail.app.wait_handled("/job")
     mail.app.wait_handled("/placed")
-    assert set(world.snapshot().capture_tables) == {"meshq-capture-prod_shop", "meshq-capture-prod-2_tools"}
+    # Green's MeshService in `shop` has a user, so that namespace has a table too.
+    tables = {"meshq-capture-prod_shop", "meshq-capture-prod-2_shop", "meshq-capture-prod-2_tools"}
+    until(lambda: set(world.snapshot().capture_tables) == tables)
 
     # The steps of docs/operate/move-services.md.
     share_events(blue, "tools", resource="orders")
