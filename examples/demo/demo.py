@@ -98,6 +98,8 @@ async def burst(mesh: DevMesh) -> str:
                     next_row += SLOWDOWN * (1 if meshed.pending else 2)
     require(not meshed.failed, "serve every call of a burst")
     require(replicas > 1, "drain the queue with more replicas")
+    if SLOWDOWN == 1:  # on a busy machine, the sidecars' CPU time can decide the comparison
+        require(meshed.slowest < direct.slowest, "drain the queue sooner than direct HTTP")
     say("\nNew replicas take calls from a queue, but not calls that were already sent")
     say("to another replica.")
     return f"Burst      the slowest call took {meshed.slowest:.1f} s; over direct HTTP, {direct.slowest:.1f} s"
