@@ -98,10 +98,10 @@ def test_dead_sidecar_passes_calls_through_unless_they_fail_closed(app: Service)
         wait_for(lambda: call(client, app) == "mesh", TIMEOUT_SECONDS, "capture to resume")
 
 
+@pytest.mark.parametrize(("node_class", "addresses"), [(EbpfNode, IPV4)], indirect=True, ids=["ebpf-IPv4"])
 def test_sidecar_reports_a_bypass_and_captures_once_the_programs_are_attached(app: Service) -> None:
     node = app.cluster.node
-    if not isinstance(node, EbpfNode) or node.addresses is IPV6:
-        pytest.skip("one cluster with a socket-level load balancer is enough")
+    assert isinstance(node, EbpfNode)
     client = app.cluster.meshed_client
 
     node.uninstall()
