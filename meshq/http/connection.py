@@ -70,6 +70,10 @@ class HttpConnection(asyncio.Protocol, ABC):
         """Free `excess_bytes` of `count_unread_response_bytes`, or all of them."""
         self.abort()
 
+    def fail_open_requests(self, problem: Problem) -> None:
+        """Respond with `problem` wherever a response has not begun. The handlers see a disconnected client."""
+        self.abort()
+
     @abstractmethod
     def abort(self) -> None: ...
 

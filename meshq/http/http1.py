@@ -172,6 +172,13 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
         elif response.stream is not None:
             response.stream.cancel()
 
+    def fail(self, problem: Problem) -> None:
+        """Respond in the handler's place, unless it already has, and tell it that the client is gone."""
+        disconnect_callback = self._disconnect_callback
+        self.respond(problem.as_response())
+        if disconnect_callback is not None:
+            call_logging_errors(disconnect_callback)
+
     def upgrade(self, protocol: str, upgraded: UpgradedConnection) -> bool:
         # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
         connection = self._connection
@@ -1080,6 +1087,10 @@ class Http1Connection(HttpConnection):
 
     def reject_slow_requests(self) -> None:
         self._reject(SLOW_REQUESTS_PROBLEM.as_response())
+
+    def fail_open_requests(self, problem: Problem) -> None:
+        for exchange in list(self._exchanges):
+            exchange.fail(problem)
 
     def drain(self) -> None:
         """Close the connection if it is idle. Otherwise, it closes after its next response."""

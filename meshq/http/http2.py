@@ -877,6 +877,12 @@ class Http2Connection(HttpConnection):
             size += self._session.buffered_bytes
         return size
 
+    def fail_open_requests(self, problem: Problem) -> None:
+        for stream in list(self._streams.values()):
+            if not stream.has_response:
+                self._reject(stream, problem.as_response())
+        self._dispatch_streams()
+
     def reject_slow_requests(self) -> None:
         for stream in self._streams.values():
             if _is_unreserved_body(stream):

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from itertools import islice
 
+from meshq.core.errors import Problem
 from meshq.core.traffic.memory_budget import GUARANTEED_FRACTION, OVERDRAWN_FRACTION, MemoryBudget, MemoryReservation
 from meshq.http.acceptor import Acceptor, PendingHandshakes, PlainListener, ProtocolFactory
 from meshq.http.client_index import ClientIndex
@@ -39,6 +40,8 @@ MAX_OVERFLOW_CONNECTIONS = 256
 """How many connections over the limit are accepted in order to send a 503. Further ones are closed immediately."""
 ABORT_TIMEOUT_SECONDS = 1.0
 """How long `Server.close` waits for the connections that it has aborted."""
+FINAL_RESPONSE_SECONDS = 0.1
+"""How long `Server.close` lets clients read its `timeout_problem`, before it aborts their connections."""
 MAX_PENDING_HANDSHAKES = 512
 """Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
@@ -191,13 +194,15 @@ class Server:
         for listener in self._listeners:
             listener.stop()
 
-    async def close(self, timeout: float, idle_grace: float = 0.0) -> None:
+    async def close(self, timeout: float, idle_grace: float = 0.0, *, timeout_problem: Problem | None = None) -> None:
         """Shut down gracefully. Idempotent.
 
         Args:
             timeout: Seconds to wait for connections to drain before aborting them.
             idle_grace: Seconds for which idle HTTP/1 connections stay open. A request that arrives in this time gets a
                 response with `Connection: close`; one that is still in transit afterwards is lost.
+            timeout_problem: The response to requests that have none after `timeout`. Without it, their connections
+                are only aborted, so that a load balancer can retry them.
         """
         self.closing = True
         self.allows_keep_alive = False
@@ -211,7 +216,13 @@ class Server:
                     connection.drain()
             await self._wait_all_closed(min(idle_grace, timeout))
         self.drain_connections()
-        if not await self._wait_all_closed(deadline - self.now()):
+        is_closed = await self._wait_all_closed(deadline - self.now())
+        if not is_closed and timeout_problem is not None:
+            for connection in list(self._own_connections):
+                if isinstance(connection, HttpConnection):
+                    connection.fail_open_requests(timeout_problem)
+            is_closed = await self._wait_all_closed(FINAL_RESPONSE_SECONDS)
+        if not is_closed:
             for connection in list(self._own_connections):
                 connection.abort()
             await self._wait_all_closed(ABORT_TIMEOUT_SECONDS)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from meshq.core.errors import Problem
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 
 
@@ -108,8 +109,11 @@ class HttpServer(Protocol):
             OSError: The port is in use.
         """
 
-    async def close(self, timeout: float) -> None:
-        """Stop accepting requests, close idle connections, and allow `timeout` seconds for requests in flight."""
+    async def close(self, timeout: float, *, timeout_problem: Problem | None = None) -> None:
+        """Stop accepting requests, close idle connections, and allow `timeout` seconds for requests in flight.
+
+        Requests that have no response by then get `timeout_problem`, if it is given.
+        """
 
 
 class HttpClient(Protocol):

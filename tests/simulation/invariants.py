@@ -715,14 +715,19 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
     lacks_routes = history.had(REDIS_LOSS, since - LEASE_SECONDS, until) and analysis.is_first_use(
         history, message, submission
     )
+    has_drain_ended = until >= submission.sender.stopping_at + DRAIN_SECONDS - ROUNDING_SECONDS
+    has_outlasted_drain = has_drain_ended and analysis.is_disrupted(history, message, until)
     match submission.error:
-        case "deadline" | "abandoned":
+        case "deadline":
+            return has_outlasted_drain or _is_timeout_justified(history, message, submission)
+        case "abandoned":
             return _is_timeout_justified(history, message, submission)
         case "denied":
             return message.is_forbidden
         case "disconnected":
-            has_outlasted_drain = submission.sender.gone_at <= until and analysis.is_disrupted(history, message, until)
-            return is_sender_lost or has_outlasted_drain or _may_stream_break(history, message)
+            # A stopping sidecar can only close a stream, or a connection that passes through.
+            may_be_closed = has_outlasted_drain and not message.is_durable
+            return is_sender_lost or may_be_closed or _may_stream_break(history, message)
         case "no-such-version":
             return bool(message.version)
         case "unknown-service":

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
+from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest
 from meshq.dns.resolv import Zone
 from meshq.http.sockets import ALL_ADDRESSES, has_ipv6_loopback, list_bind_addresses
@@ -21,6 +22,10 @@ logger = logging.getLogger(__name__)
 
 ListenFunction = Callable[[str, int], Awaitable[object]]
 """Function that listens on a host and port, and raises OSError if it cannot."""
+
+DRAIN_TIMEOUT_PROBLEM = Problem(
+    Code.DEADLINE, "the calling sidecar is stopping, and MESHQ_DRAIN_TIMEOUT has passed; the outcome is unknown"
+)
 
 
 class PortUnavailableError(Exception):
@@ -98,7 +103,7 @@ class SidecarListeners:
             logger.warning("running without mesh DNS: %s", error)
 
     async def close_app_ports(self, timeout: float) -> None:
-        await self._server.close(timeout)
+        await self._server.close(timeout, timeout_problem=DRAIN_TIMEOUT_PROBLEM)
 
     async def close(self, timeout: float) -> None:
         await asyncio.gather(self._server.close(timeout), self._admin_server.close(timeout), self._dns_server.close())

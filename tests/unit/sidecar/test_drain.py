@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import Harness
+from tests.support.harness import Harness, grpc
 
 
 async def test_sigterm_waits_for_a_running_durable_call(harness: Harness) -> None:
@@ -126,6 +126,20 @@ async def test_sigterm_waits_for_the_applications_own_calls(harness: Harness) ->
     await checkout.terminate()
 
     assert (await call).status == 200
+
+
+async def test_own_requests_that_outlast_the_drain_get_a_response(harness: Harness) -> None:
+    await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    with harness.faults.outage("broker", checkout):
+        submission = checkout.call("orders", headers={"Prefer": "respond-async", "Meshq-Timeout": "10m"})
+        grpc_call = grpc.call(checkout, grpc_timeout="10M")
+        await harness.settle()
+        await checkout.terminate()
+
+    assert (await submission).error == "deadline"
+    assert "MESHQ_DRAIN_TIMEOUT" in (await submission).json()["detail"]
+    assert (b"grpc-status", b"4") in (await grpc.finish(grpc_call)).headers
 
 
 async def test_sigterm_flushes_the_spool_if_the_broker_recovers_within_the_drain_timeout(
