@@ -5,7 +5,14 @@ from typing import Any, NamedTuple
 
 from meshq.kube.detect import DetectionContext, Workload
 from meshq.kube.manifest import AliasedValueError, Manifest, Resource
-from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, is_disabled, is_injected
+from meshq.kube.pod import (
+    InjectedPod,
+    SidecarDefaults,
+    get_previous_injection,
+    has_capture_container,
+    is_disabled,
+    is_injected,
+)
 from meshq.kube.pod import inject as inject_pod
 from meshq.kube.pod import uninject as uninject_pod
 from meshq.kube.sidecar_config import (
@@ -92,6 +99,8 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
                 f"{first_workload} is also service {injected_pod.service}, so the two share its calls; "
                 f"if they are different apps, rename one with the annotation {ANNOTATION_PREFIX}service"
             )
+        if has_capture_container(template) and not defaults.installs_capture_rules:
+            warnings.append("removed the init container for capture: pass --capture to keep it")
         if _has_misplaced_annotations(resource):
             warnings.append(
                 f"{ANNOTATION_PREFIX}* annotations apply only in the pod template, not on the {resource.kind} itself"

@@ -105,6 +105,10 @@ def is_injected(template: dict[str, Any]) -> bool:
     return INJECTED_ANNOTATION in get_mapping(template, "metadata", "annotations")
 
 
+def has_capture_container(template: dict[str, Any]) -> bool:
+    return _has_item(get_mapping(template, "spec"), "initContainers", CAPTURE_CONTAINER)
+
+
 def is_disabled(template: dict[str, Any]) -> bool:
     """Return whether an annotation or a label disables injection."""
     metadata = get_mapping(template, "metadata")

@@ -356,3 +356,14 @@ def test_invalid_yaml_is_usage_error(text: str) -> None:
     result = CliRunner().invoke(app, ["inject", "-"], input=text)
     assert (result.exit_code, result.stdout) == (2, "")
     assert "is not valid YAML: line" in result.stderr
+
+
+def test_injecting_again_without_capture_warns_that_it_removes_capture() -> None:
+    with_capture = SidecarDefaults(installs_capture_rules=True)
+    captured = inject(ORDERS, with_capture).text
+
+    def has_warning(defaults: SidecarDefaults) -> bool:
+        return any("pass --capture" in report.message for report in inject(captured, defaults).reports)
+
+    assert has_warning(SidecarDefaults())
+    assert not has_warning(with_capture)
