@@ -123,8 +123,12 @@ test-all-capture: try-seaweedfs
 test-all-faults:
 	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault)
 
+# The chaos test measures waiting times, so it must not share the processors with a second cluster.
 test-all-broker-faults:
-	@$(call run-suite,$(call workers,2) tests/fault)
+	@status=0; \
+	$(call run-suite,$(call workers,2) tests/fault --ignore tests/fault/test_chaos.py) || status=1; \
+	$(call run-suite,tests/fault/test_chaos.py) || status=1; \
+	exit $$status
 
 # Peer connections need a newer Python than meshq's oldest, so these targets use the image's version.
 test-all-peers soak-chaos: pytest := build/bench/bin/python -m pytest
