@@ -213,7 +213,9 @@ def test_no_message_is_lost_or_duplicated_during_resource_alarm(
             node.rabbitmqctl(*off)
         history.wait_for_more(50)
     deployment.assert_guarantees(history, duplicates=False)
-    assert {call.code for call in calls.failed()} <= {"unavailable", "deadline"}  # the alarm outlasts their timeout
+    # The alarm outlasts the calls' timeout. It also silences the instance that has a POST, whose outcome is then unknown.
+    failures = {(call.method, call.code) for call in calls.failed()} - {("POST", "bad-gateway")}
+    assert {code for _, code in failures} <= {"unavailable", "deadline"}
 
 
 def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, fault_cluster: Cluster) -> None:
