@@ -17,6 +17,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedBy
 from typer.testing import CliRunner, Result
 
 from meshq.cli.main import app
+from meshq.core.registry.route_policy_codec import decode_policy
 from meshq.kube import election
 from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.controller import provisioner
@@ -123,8 +124,9 @@ class World:
         return self.credentials(namespace, service)
 
     def policy(self, service: str, namespace: str = SHOP) -> Any:
+        """Return the service's stored `Policy`, or None."""
         stored = str(self.redis.get(f"mq:{{{MESH}:{service}_{namespace}}}/policy") or "")
-        return json.loads(stored.partition(" ")[2] or "null")
+        return decode_policy(service, json.loads(stored.partition(" ")[2]))[0] if stored else None
 
     def assert_denied(self, namespace: str, service: str, reason: str) -> None:
         """Check that a pod with this service's label is warned, and gets no Secret."""
@@ -445,7 +447,7 @@ def test_policy_and_controller_leave_each_others_users_alone(world: World) -> No
     assert may_publish(credentials, f"ledger_{EVIL}.v1.work")
 
     assert world.put_service(SHOP, "ledger", route={"timeout": "3s"})["status"] == "True"
-    assert world.policy("ledger")["timeout"] == "3s"
+    assert world.policy("ledger").timeout_ms == 3000
     assert world.meshq("policy diff -", json.dumps(policy)).exit_code == 0
     assert logins(world.credentials(SHOP, "ledger")) == BOTH
 
@@ -526,7 +528,7 @@ def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: Worl
     route = {"weights": {"1": 90, "2": 10}, "deprecated": {"1": None}, "retry": 3}
     assert world.put_service(SHOP, "routed", route=route, scale={"max": 10})["status"] == "True"
     policy = world.policy("routed")
-    assert (policy["weights"], policy["scale"], list(policy["deprecated"])) == (route["weights"], {"max": 10}, ["1"])
+    assert (policy.weights, policy.scale.default.max, list(policy.deprecated)) == ({1: 90, 2: 10}, 10, [1])
     assert f"MeshService {SHOP}/routed" in world.meshq(f"route set routed.{SHOP} --timeout 1s").stderr
 
     assert world.put_service(SHOP, "routed", route={"timeout": "soon"})["reason"] == "InvalidSpec"
@@ -551,7 +553,7 @@ def test_oversized_service_is_rejected(world: World, monkeypatch: pytest.MonkeyP
         spec = json.dumps({"spec": {"access": {"calls": [0] * 20_000}}})
         world.kube.kubectl("patch", "meshservice/crowd-a", "-n", namespace, "--type=merge", "-p", spec)
     world.ready(namespace, "crowd-a", reason="TooLarge")
-    assert world.policy("crowd-a", namespace)["timeout"] == "3s"
+    assert world.policy("crowd-a", namespace).timeout_ms == 3000
     world.delete("namespace", namespace)
 
 
@@ -607,7 +609,7 @@ def test_route_works_if_meshq_may_not_administer_the_servers(world: World, caplo
         world.start(MESHQ_MANAGEMENT_URL=f"http://limited:limited@{world.broker.management_url.rpartition('@')[2]}")
         assert world.put_service(SHOP, "external", access={})["reason"] == "ProvisioningUnavailable"
         assert world.put_service(SHOP, "external", route={"timeout": "2s"})["reason"] == "Applied"
-        assert world.policy("external")["timeout"] == "2s"
+        assert world.policy("external").timeout_ms == 2000
         assert sum("not an administrator" in message for message in caplog.messages) == 1
 
 
