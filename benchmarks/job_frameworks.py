@@ -1,9 +1,8 @@
 """Celery and Dramatiq with meshq's guarantees: a quorum queue, confirms, late acknowledgements and results in Redis.
 
 Usage: `python -m benchmarks.job_frameworks send SECONDS`, `result SECONDS` or `drain COUNT`, with the variables
-    FRAMEWORK,
-BROKER_URL and REDIS_URL. Each has one worker process per core, and prefetches about 500 messages, as a meshq sidecar
-does.
+FRAMEWORK, BROKER_URL and REDIS_URL. Each has one worker process per core, and prefetches about 500 messages, as a meshq
+sidecar does.
 """
 
 import asyncio

@@ -89,7 +89,8 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
         "label=order=0", "label=tenant=customer-7", "since=10m",
     )  # fmt: skip
     targets = (*(f"/v1/jobs?{query}" for query in queries), f"/v1/jobs/{job_ids[0][:12]}", f"/v1/jobs/{job_ids[0]}")
-    control = ControlServer(build_mesh(None, None, None, clock, store=RedisStore(RemoteRedis(url), "bench")), dict)
+    mesh = build_mesh(None, None, None, clock, store=RedisStore(RemoteRedis(url), "bench"))
+    control = ControlServer(mesh, dict, records_history=False)
     try:
         async with connected(await control.start(0)) as client:
             return max([await _measure_target(client, redis, target, repetitions) for target in targets])
