@@ -126,7 +126,8 @@ class World:
     def policy(self, service: str, namespace: str = SHOP) -> Any:
         """Return the service's stored `Policy`, or None."""
         stored = str(self.redis.get(f"mq:{{{MESH}:{service}_{namespace}}}/policy") or "")
-        return decode_policy(service, json.loads(stored.partition(" ")[2]))[0] if stored else None
+        _, _, document = stored.partition(" ")  # a deleted policy keeps its revision
+        return decode_policy(service, json.loads(document))[0] if document else None
 
     def assert_denied(self, namespace: str, service: str, reason: str) -> None:
         """Check that a pod with this service's label is warned, and gets no Secret."""
