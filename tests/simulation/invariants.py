@@ -726,7 +726,7 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
             return message.is_forbidden
         case "disconnected":
             # A stopping sidecar can only close a stream, or a connection that passes through.
-            may_be_closed = has_outlasted_drain and not message.is_durable
+            may_be_closed = has_outlasted_drain and submission.sender.gone_at <= until and not message.is_durable
             return is_sender_lost or may_be_closed or _may_stream_break(history, message)
         case "no-such-version":
             return bool(message.version)
