@@ -373,7 +373,7 @@ def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
         # A killed pod may also have prefetched it.
         kills = [each.gone_at for each in history.list_pods(candidate.service) if each.was_killed]
         loss_count = len({*ends, *(end for end in kills if candidate.sent_at <= end <= at)})
-        return candidate.is_durable and (loss_count > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
+        return candidate.is_durable and loss_count > 1
 
     if not message.is_durable:  # calls to the route of a crash wait while one of its calls is tried again
         resent = [each.message for each in history.list_open(at) if not each.message.is_durable]

@@ -220,6 +220,19 @@ def decide_after_call(
 RESULT_LIMITS_HINT = "a result needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"
 
 
+CRASHES_BEFORE_ISOLATION = 2
+"""The number of crashes or lost pods after which a job or an event is a poison candidate.
+
+Apps and pods die for many reasons. Isolating the messages of a single crash would run them one after another, which
+takes hours if they are long.
+"""
+
+
+def is_poison_candidate(request: Request) -> bool:
+    """Return whether a durable message may be what crashes the app. An instance runs one such message at a time."""
+    return request.crash_count >= CRASHES_BEFORE_ISOLATION
+
+
 def decide_after_durable(
     request: Request,
     outcome: HttpResponse | RequestFailure,
@@ -237,7 +250,7 @@ def decide_after_durable(
         jitter: A random number from 0 to 1.
         now_ms: The current Unix time in milliseconds, used if `Retry-After` is a date.
         shared_failure: Whether other in-flight messages failed in the same crash. This message may not be the cause, so
-            its first such failure does not count against the retry limit.
+            such a failure does not count against the retry limit until it is a poison candidate.
     """
     if request.mirrored:
         retry_policy = retry_policy._replace(attempts=1)
@@ -254,9 +267,9 @@ def decide_after_durable(
         )
         too_large_problem = Problem(Code.TOO_LARGE, f"{outcome.detail}; {RESULT_LIMITS_HINT}")
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
-    is_first_shared_failure = shared_failure and request.crash_count == 0
-    if is_first_shared_failure and retry_policy.attempts > 1:
-        return RetryAfterDelay(replace(request, crash_count=1), _backoff_seconds(request, retry_policy, jitter))
+    if shared_failure and not is_poison_candidate(request) and retry_policy.attempts > 1:
+        retry = replace(request, crash_count=request.crash_count + 1)
+        return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter))
     if request.counted_attempts >= retry_policy.attempts:
         return SendToDeadLetters(
             dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"

@@ -203,12 +203,13 @@ async def test_poison_job_does_not_use_up_the_attempts_of_another(harness: Harne
     checkout = await harness.start_client("checkout")
     poison_id, healthy_id = await send_numbers(checkout, 2)
 
-    for request in await orders.app.next_requests(2):
-        request.reset()
+    for _ in range(2):
+        for request in await orders.app.next_requests(2):
+            request.reset()
     orders.app.handler = lambda request: request.reset() if request.id == poison_id else request.respond()
 
     assert (await wait_for_result(harness, checkout, healthy_id)).status == 200
-    assert [request.attempt for request in orders.app.requests if request.id == healthy_id] == [1, 1]
+    assert [request.attempt for request in orders.app.requests if request.id == healthy_id] == [1, 1, 1]
     assert [letter["id"] for letter in await wait_for_dead_letters(harness, "orders.v1")] == [poison_id]
 
 

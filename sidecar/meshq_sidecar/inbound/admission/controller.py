@@ -25,7 +25,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Self
 
-from meshq.core.delivery.decisions import is_deferral
+from meshq.core.delivery.decisions import is_deferral, is_poison_candidate
 from meshq.core.delivery.timeouts import (
     LONG_JOB_SECONDS,
     AppTimeouts,
@@ -155,7 +155,7 @@ class Admission:
         self.prefetch = PrefetchPlan(self, clock, self._service_time, concurrency)
         self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
         self._poison_line: OrderedDict[Slot, None] = OrderedDict()
-        """A *poison candidate* was in flight during a crash. Such messages run one at a time, to isolate the cause."""
+        """A *poison candidate* was in flight during two crashes. They run one at a time, to isolate the cause."""
         self._running: dict[Slot, None] = {}
         self._overdue: set[Slot] = set()
         self._has_had_overdue_job = False
@@ -336,7 +336,7 @@ class Admission:
         slot = Slot(self, message, self.timeouts.find_configured(message) or LONG_JOB_SECONDS)
         if not self.is_taking_messages:
             return slot
-        is_candidate = message.request.crash_count > 0
+        is_candidate = is_poison_candidate(message.request)
         line = self._poison_line if is_candidate else self._waiting_line
         is_behind_others = line or (is_candidate and self._running_candidate is not None)
         if not is_behind_others and self.slots.has_capacity and self._may_grant():
@@ -386,7 +386,7 @@ class Admission:
         slot.started_at = self._clock.monotonic()
         slot.measurement = self.adaptive_limit.start(slot.started_at, is_call=False)
         self._running[slot] = None
-        if slot.message.request.crash_count:
+        if is_poison_candidate(slot.message.request):
             self._running_candidate = slot
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             self.trial = slot
@@ -459,7 +459,7 @@ class Admission:
     def release(self, slot: Slot) -> None:
         """Free a slot or a place in the waiting line, and adjust the limits to the attempt's outcome."""
         if not slot.is_granted:
-            line = self._poison_line if slot.message.request.crash_count else self._waiting_line
+            line = self._poison_line if is_poison_candidate(slot.message.request) else self._waiting_line
             line.pop(slot, None)
             return
         del self._running[slot]

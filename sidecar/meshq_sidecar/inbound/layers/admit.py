@@ -7,7 +7,14 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 import asyncio
 from collections.abc import Awaitable
 
-from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Requeue, RetryAfterDelay, SendToDeadLetters, is_expired
+from meshq.core.delivery.decisions import (
+    DEFERRAL_SECONDS,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+    is_expired,
+    is_poison_candidate,
+)
 from meshq.core.protocol import dead_letters
 from meshq_sidecar.inbound.admission.circuit_breaker import CircuitState
 from meshq_sidecar.inbound.context import InboundContext
@@ -22,7 +29,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     request = message.request
     with context.admission.request_slot(message) as slot:
         if slot.waiter is not None:  # the message is in the waiting line
-            may_back_off = request.crash_count and not message.source.ordered
+            may_back_off = is_poison_candidate(request) and not message.source.ordered
             if may_back_off and await _stays_behind_other_candidate(context, slot.waiter):
                 delay_seconds = 1 + int(DEFERRAL_SECONDS * context.rng())
                 backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)

@@ -23,6 +23,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import (
+    CRASHES_BEFORE_ISOLATION,
     DEFERRAL_SECONDS,
     CancelRequest,
     Completion,
@@ -31,6 +32,7 @@ from meshq.core.delivery.decisions import (
     Forward,
     RetryAfterDelay,
     SendToDeadLetters,
+    is_poison_candidate,
 )
 from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.http import HttpResponse, RequestFailure
@@ -451,17 +453,16 @@ class JobTracker:
     def _decide_after_crash(self, request: Request, lost_holders: int) -> DurableDecision | None:
         """Dead-letter a job whose holder died in its last attempt, or retry it as a poison candidate.
 
-        Candidates run one at a time (the quarantine). Pods are lost for many reasons, so only the second loss makes a
-        job a candidate. Return None if the job may start.
+        Return None if the job may start.
         """
         if request.counted_attempts > self._context.policy.retry_policy.attempts:
             detail = (
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
             )
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
-        if request.crash_count or lost_holders == 1:
+        if is_poison_candidate(request) or lost_holders < CRASHES_BEFORE_ISOLATION:
             return None
-        return RetryAfterDelay(replace(request, crash_count=1), delay_seconds=0)  # into quarantine
+        return RetryAfterDelay(replace(request, crash_count=lost_holders), delay_seconds=0)
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -469,7 +470,7 @@ class JobTracker:
         """Return whether this job would be to blame if the instance died now."""
         admission = self._context.admission
         # Poison candidates run one at a time.
-        return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
+        return is_poison_candidate(request) or admission.slots.in_flight + len(admission.parked) <= 1
 
     def _build_acquire(self, job: TrackedJob, request: Request) -> Acquire:
         now_ms = self._clock.mesh_ms()

@@ -222,7 +222,7 @@ def test_broken_connection_or_timeout_is_retried_then_dead_lettered(failure: Fai
     )
 
 
-def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_attempt() -> None:
+def test_first_two_app_crashes_with_several_messages_in_flight_do_not_count_as_attempts() -> None:
     broken = RequestFailure(FailureKind.CONNECTION_BROKEN, "why")
     spared = decide_after_durable(DURABLE_REQUEST, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
     assert spared == RetryAfterDelay(replace(DURABLE_REQUEST, crash_count=1), 1)
@@ -231,12 +231,14 @@ def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_at
         decide_after_durable(DURABLE_REQUEST, broken, RetryPolicy(2, (1.0,)), 0.0, NOW_MS, shared_failure=True)
         == spared
     )
+    spared = decide_after_durable(spared.request, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
+    assert spared == RetryAfterDelay(replace(DURABLE_REQUEST, crash_count=2), 1)
     for attempt in range(1, 5):
         retry_decision = decide_after_durable(
             replace(spared.request, attempt=attempt), broken, RETRY, 0.0, NOW_MS, shared_failure=True
         )
         assert isinstance(retry_decision, RetryAfterDelay)
-        assert retry_decision.request == replace(DURABLE_REQUEST, attempt=attempt + 1, crash_count=1), (
+        assert retry_decision.request == replace(DURABLE_REQUEST, attempt=attempt + 1, crash_count=2), (
             "or it would never end"
         )
     last = decide_after_durable(replace(spared.request, attempt=5), broken, RETRY, 0.0, NOW_MS, shared_failure=True)

@@ -431,8 +431,9 @@ async def test_replayed_dead_letter_restarts_at_attempt_1_with_its_last_retry_st
 async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="3:1s")
     poison, *healthy_ids = await send_many(checkout, 3)
-    for request in await orders.app.next_requests(3):
-        request.reset()
+    for _ in range(2):  # after the first crash, the messages still run together
+        for request in await orders.app.next_requests(3):
+            request.reset()
 
     attempts = []
     for _ in range(5):
