@@ -71,7 +71,10 @@ class HttpConnection(asyncio.Protocol, ABC):
         self.abort()
 
     def fail_open_requests(self, problem: Problem) -> None:
-        """Respond with `problem` wherever a response has not begun. The handlers see a disconnected client."""
+        """Respond with `problem` wherever a response has not begun. The handlers see a disconnected client.
+
+        A connection that cannot respond on a handler's behalf aborts instead.
+        """
         self.abort()
 
     @abstractmethod

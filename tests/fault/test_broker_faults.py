@@ -216,6 +216,7 @@ def test_no_message_is_lost_or_duplicated_during_resource_alarm(
     # The alarm outlasts the calls' timeout. It also silences the instance that has a POST, whose outcome is then unknown.
     failures = {(call.method, call.code) for call in calls.failed()} - {("POST", "bad-gateway")}
     assert {code for _, code in failures} <= {"unavailable", "deadline"}
+    assert calls.count_failures()["POST 502 bad-gateway"] <= 1, "only one call is in flight when the alarm begins"
 
 
 def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, fault_cluster: Cluster) -> None:
