@@ -34,14 +34,18 @@ def compose(tmp_path: Path) -> Iterator[Callable[[str], str]]:
     if subprocess.run([*command, "version"], capture_output=True, check=False).returncode:
         command = [require_program("docker-compose")]
     (overrides := tmp_path / "overrides.yaml").write_text(OVERRIDES)
-    command += ["-p", f"meshq-test-{uuid4().hex[:8]}", "-f", "compose.yaml", "-f", str(overrides)]
+    project = f"meshq-test-{uuid4().hex[:8]}"
+    command += ["-p", project, "-f", "compose.yaml", "-f", str(overrides)]
 
     def run(arguments: str) -> str:
         return subprocess.check_output([*command, *arguments.split()], cwd=ROOT / "examples/compose", text=True).strip()
 
     yield run
     print(run("logs --tail 30"))  # pytest shows it if the test fails
-    run("down --volumes --rmi local")
+    run("down --volumes")
+    # Two services share an image. `down --rmi` removes its names concurrently, which can fail.
+    built_images = [name for name in run("config --images").split() if name.startswith(project)]
+    subprocess.run([require_program("docker"), "image", "rm", "--force", *built_images], check=True)
 
 
 def test_call_waits_for_a_stopped_app_and_the_dashboard_is_served(compose: Callable[[str], str]) -> None:
