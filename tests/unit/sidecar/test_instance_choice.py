@@ -187,11 +187,14 @@ async def test_registry_outage_neither_makes_nor_readmits_an_outlier(harness: Ha
 # --- messages that cannot start ---------------------------------------------------------------------------------------
 
 
-async def test_crash_suspects_wait_visibly_and_leave_the_other_slots_to_new_jobs(harness: Harness) -> None:
+async def test_poison_candidates_wait_visibly_and_leave_the_other_slots_to_new_jobs(harness: Harness) -> None:
     pod = await start(harness, seconds=600, slots=4, MESHQ_APP_TIMEOUT="1h")
     web = await harness.start_client("web")
     await send(web, count=4, path="/old")
     await asyncio.sleep(3)
+    pod.app.crash()
+    await asyncio.sleep(10)
+    assert len(pod.app.in_flight) == 4, "one crash makes no job a poison candidate"
     pod.app.crash()
     await asyncio.sleep(10)
     await send(web, count=3, path="/new")
