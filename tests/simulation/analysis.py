@@ -78,7 +78,9 @@ def _may_return_to_queue(history: History, attempt: Attempt) -> bool:
     # A purge cannot tell a copy from the only message of a job whose holder has just been lost.
     has_fault |= history.had(BROKER_FAULTS, message.sent_at, attempt.ended_at, pods=message.pods)
     has_expired = attempt.ended_at >= message.sent_at + message.timeout - 1
-    return has_raced or has_fault or has_expired or attempt.replica.stopping_at <= attempt.ended_at
+    is_stopping = attempt.replica.stopping_at <= attempt.ended_at
+    is_drained = history.had({"drain"}, attempt.ended_at, attempt.ended_at, pods=[attempt.replica])
+    return has_raced or has_fault or has_expired or is_stopping or is_drained
 
 
 def may_be_cancelled(history: History, message: Message) -> bool:
@@ -365,7 +367,7 @@ def _is_unfinished(history: History, message: Message, at: float) -> bool:
     return any(wait.started_at <= at < wait.ended_at for wait in _list_durable_waits(history, message))
 
 
-def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
+def _waits_for_isolation(history: History, message: Message, at: float) -> bool:
     """Return whether a message that may have caused a crash waits for another one, so that they can be told apart."""
 
     def is_poison_candidate(candidate: Message) -> bool:
@@ -387,7 +389,7 @@ def is_isolating_after_two_faults(history: History, at: float) -> bool:
     crashes = history.list_faults({"kill", "app-crash"}, at - RECOVERY_SECONDS, at, pods=history.list_pods("work"))
     if not any(are_two_faults(one, other) for one, other in combinations(crashes, 2)):
         return False
-    return any(_is_in_quarantine(history, wait.message, at) for wait in list_waiting(history, since=at, until=at))
+    return any(_waits_for_isolation(history, wait.message, at) for wait in list_waiting(history, since=at, until=at))
 
 
 def is_disrupted(history: History, message: Message, at: float) -> bool:
@@ -413,7 +415,7 @@ def is_disrupted(history: History, message: Message, at: float) -> bool:
 def list_startable_seconds(history: History, wait: Wait) -> list[float]:
     """Return the times, a second apart, at which a waiting message needed nothing but a slot."""
     seconds = (wait.due_at + offset for offset in range(int(wait.ended_at - wait.due_at)))
-    obstacles = (is_disrupted, is_limit_reached, _is_behind_its_key, _is_in_quarantine)
+    obstacles = (is_disrupted, is_limit_reached, _is_behind_its_key, _waits_for_isolation)
     return [at for at in seconds if not any(applies(history, wait.message, at) for applies in obstacles)]
 
 
