@@ -811,8 +811,9 @@ def abandoned_call_is_dropped(history: History) -> Iterator[Finding]:
 def backlog_is_counted(history: History) -> Iterator[Finding]:
     for at, queued_count, _ in history.inspections:
         waits = analysis.list_counted_waits(history, at)
-        # All services share the delay queues, so a message there is counted only through its record.
-        waits = [wait for wait in waits if at > wait.due_at or not history.had(REDIS_LOSS, wait.started_at, at)]
+        # All services share the delay queues, so a message there is counted only through its record. The inspection
+        # reads that record a few round trips after its start.
+        waits = [wait for wait in waits if at > wait.due_at or not history.had(REDIS_LOSS, wait.started_at, at + 1)]
         names = [wait.message.name for wait in waits if not analysis.is_overdue_in_delay_queue(history, wait, at)]
         lacks_server = history.had(
             REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"},
