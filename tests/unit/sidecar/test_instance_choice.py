@@ -202,7 +202,7 @@ async def test_poison_candidates_wait_visibly_and_leave_the_other_slots_to_new_j
 
     assert sorted(request.target for request in pod.app.in_flight) == ["/new", "/new", "/new", "/old"]
     jobs = (await harness.cli("jobs", "list", "--state", "queued", "-o", "json")).json()
-    assert ["during a crash" in job["limit"] for job in jobs] == [True] * 3
+    assert ["repeated crashes" in job["limit"] for job in jobs] == [True] * 3
 
 
 async def test_redelivery_of_a_running_long_job_leaves_the_free_slot_usable(harness: Harness) -> None:
