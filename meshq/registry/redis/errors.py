@@ -40,7 +40,7 @@ def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
         timeout: The timeout that applied to the call, in seconds.
     """
     if isinstance(error, TimeoutError):
-        hint = "; does that port expect TLS?" if url.tls else ""
+        hint = "; is it reachable, and does that port expect TLS?" if url.tls else ""
         return f"Redis at {url.location} did not respond within {timeout:g} s{hint}"
     return f"Redis at {url.location} {_describe_cause(error)}"
 
