@@ -14,6 +14,7 @@ drops a packet. EPERM is thus the acknowledgement, whereas in a pod without the 
 
 import asyncio
 import errno
+import random
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -39,6 +40,9 @@ _NO_OPERATION = b"meshq:.\n"
 _SET_ADMIN_PORT = b"meshq:m\n"
 _QUERY_RECENT_CONNECTION = b"meshq:?\n"
 KEEPALIVE_SECONDS = 30
+EPHEMERAL_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+"""It applies to IPv6 too."""
+MAX_BIND_ATTEMPTS = 8
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 ESTABLISHED = "01"
 """`TCP_ESTABLISHED`, as the socket tables write it."""
@@ -102,6 +106,7 @@ async def connect_directly(
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
+        _bind_source_port(sock)
         # A busy event loop can reach the timeout long after the kernel has connected.
         if not await run_with_timeout(loop.sock_connect(sock, endpoint), timeout) and not _is_connected(sock):
             raise TimeoutError(errno.ETIMEDOUT, "Connection timed out")
@@ -109,6 +114,25 @@ async def connect_directly(
     except BaseException:
         sock.close()
         raise
+
+
+def _bind_source_port(sock: socket.socket) -> None:
+    """Bind a port that Linux avoids for the app's connections. If none is found, `connect` chooses any.
+
+    A failed connection leaves a conntrack entry for two minutes. If the app then connected from the same port, it would
+    match that entry, and not be redirected. Since Linux 4.2, `connect` uses every second port of the ephemeral range
+    until those run out (`__inet_hash_connect`), so the sidecar takes the others. Binding port 0 would start with the
+    same ones, but could go on to exhaust the whole range.
+    """
+    try:
+        first_port, last_port = map(int, EPHEMERAL_PORT_RANGE.read_text().split())
+    except OSError:
+        return
+    ports = range(first_port + 1, last_port + 1, 2)
+    for port in random.sample(ports, min(MAX_BIND_ATTEMPTS, len(ports))):
+        with suppress(OSError):
+            sock.bind(("", port))
+            return
 
 
 async def can_connect(endpoint: Endpoint, timeout: float) -> bool:

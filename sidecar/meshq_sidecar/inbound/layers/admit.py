@@ -33,7 +33,9 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             if may_back_off and await _stays_behind_other_candidate(context, slot.waiter):
                 delay_seconds = 1 + int(DEFERRAL_SECONDS * context.rng())
                 backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)
-                return Attempt(request, backoff, waits_for="the other messages that were running during repeated crashes")
+                return Attempt(
+                    request, backoff, waits_for="the other messages that were running during repeated crashes"
+                )
             await slot.waiter
         is_disconnected = not message.handle.delivery.can_settle  # another instance may have the message by now
         if is_disconnected or not slot.is_granted:
