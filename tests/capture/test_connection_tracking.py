@@ -49,6 +49,18 @@ def test_app_is_captured_after_direct_connections_have_failed(pod: Host, port_ra
         socket.create_connection(SERVICE, TIMEOUT_SECONDS).close()
 
 
+def test_direct_connection_avoids_reserved_ports_and_lets_the_app_listen(pod: Host) -> None:
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("40000 40015")
+    Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text("40001,40005-40015")
+    with socket.create_server(SERVICE) as service:
+        assert asyncio.run(rules.can_connect(SERVICE, TIMEOUT_SECONDS))
+        connection, (_, source_port) = service.accept()
+        connection.close()
+
+    assert source_port == 40003
+    socket.create_server(("", source_port)).close()
+
+
 def test_destination_fails_closed_if_the_app_reuses_the_port_of_a_failed_connection(pod: Host) -> None:
     assert rules.send_to_rules(rules.ADD_CLOSED, SERVICE)
     with outage(pod), socket.socket() as direct:

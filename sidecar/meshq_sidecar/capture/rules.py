@@ -41,7 +41,8 @@ _SET_ADMIN_PORT = b"meshq:m\n"
 _QUERY_RECENT_CONNECTION = b"meshq:?\n"
 KEEPALIVE_SECONDS = 30
 EPHEMERAL_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-"""It applies to IPv6 too."""
+"""This and `RESERVED_PORTS` apply to IPv6 too."""
+RESERVED_PORTS = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 MAX_BIND_ATTEMPTS = 8
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 ESTABLISHED = "01"
@@ -124,15 +125,26 @@ def _bind_source_port(sock: socket.socket) -> None:
     until those run out (`__inet_hash_connect`), so the sidecar takes the others. Binding port 0 would start with the
     same ones, but could go on to exhaust the whole range.
     """
-    try:
-        first_port, last_port = map(int, EPHEMERAL_PORT_RANGE.read_text().split())
-    except OSError:
-        return
-    ports = range(first_port + 1, last_port + 1, 2)
-    for port in random.sample(ports, min(MAX_BIND_ATTEMPTS, len(ports))):
+    for port in _draw_source_ports():
         with suppress(OSError):
             sock.bind(("", port))
+            # The app can then still listen on this port. Before `bind`, the option would allow a port that is in use.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             return
+
+
+def _draw_source_ports() -> list[int]:
+    try:
+        first_port, last_port = map(int, EPHEMERAL_PORT_RANGE.read_text().split())
+        reserved_ranges = RESERVED_PORTS.read_text().replace(",", " ").split()  # such as "8080,9000-9010"
+    except OSError:
+        return []
+    candidates = range(first_port + 1, last_port + 1, 2)
+    ports = random.sample(candidates, min(MAX_BIND_ATTEMPTS, len(candidates)))
+    for reserved in reserved_ranges:
+        first, _, last = reserved.partition("-")
+        ports = [port for port in ports if not int(first) <= port <= int(last or first)]
+    return ports
 
 
 async def can_connect(endpoint: Endpoint, timeout: float) -> bool:
