@@ -18,6 +18,7 @@ from tests.simulation.history import (
 )
 from tests.simulation.scenario import (
     DEFERRAL_SECONDS,
+    DRAIN_SECONDS,
     MAX_ATTEMPTS,
     SHARED_RATE,
     TENANT_CONCURRENCY,
@@ -79,8 +80,15 @@ def _may_return_to_queue(history: History, attempt: Attempt) -> bool:
     has_fault |= history.had(BROKER_FAULTS, message.sent_at, attempt.ended_at, pods=message.pods)
     has_expired = attempt.ended_at >= message.sent_at + message.timeout - 1
     is_stopping = attempt.replica.stopping_at <= attempt.ended_at
-    is_drained = history.had({"drain"}, attempt.ended_at, attempt.ended_at, pods=[attempt.replica])
-    return has_raced or has_fault or has_expired or is_stopping or is_drained
+    return has_raced or has_fault or has_expired or is_stopping or _may_be_requeued_by_drain(history, attempt)
+
+
+def _may_be_requeued_by_drain(history: History, attempt: Attempt) -> bool:
+    """An operator's drain requeues the jobs that outlast it, and the parents whose children could not run."""
+    at = attempt.ended_at
+    is_waiting_for_children = attempt.wait_started_at <= at <= attempt.wait_ended_at
+    drains = history.find_periods({"drain"}, at, at, pods=[attempt.replica])
+    return any(is_waiting_for_children or at >= drain.started_at + DRAIN_SECONDS for drain in drains)
 
 
 def may_be_cancelled(history: History, message: Message) -> bool:
