@@ -67,8 +67,7 @@ async def run_sidecars(broker_url: str, registry_url: str, services: int) -> Non
         sidecar = Sidecar(
             settings,
             backends.create_broker(broker_url, settings.instance, settings.service, clock, tls_files),
-            backends.create_registry(registry_url, settings.service, clock, tls_files),
-            backends.create_store(registry_url, settings.service, clock, tls_files),
+            *backends.create_registry_and_store(registry_url, settings.service, clock, tls_files),
             clock,
         )
         await sidecar.start()

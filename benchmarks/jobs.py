@@ -18,7 +18,7 @@ from redis import Redis
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
-from meshq.registry.redis.connection import RemoteRedis
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import SystemClock
 from tests.support.http_tools import RawPeer, connected

@@ -32,8 +32,8 @@ from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceLoad, 
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.core.registry.scope import Scope
 from meshq.messaging.topic_usage import TopicUsage
-from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tasks import BackgroundTasks, noop
 from meshq_sidecar.membership.current_version import CurrentVersionWriter

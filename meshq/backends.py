@@ -6,7 +6,7 @@
 - The spool (a local directory) buffers messages until the broker accepts them.
 - The blob store (S3 or a directory) holds bodies that are too large for a message.
 
-Each function returns a protocol from `meshq.interfaces`. The implementations are imported on demand, so that a sidecar
+The functions return protocols from `meshq.interfaces`. The implementations are imported on demand, so that a sidecar
 loads no unused code. A `mesh` argument is the mesh's name, which separates meshes that share a server.
 """
 
@@ -22,6 +22,7 @@ from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsCont
 
 if TYPE_CHECKING:
     from meshq.registry.redis.connection import RedisEndpoint
+    from meshq.registry.redis.remote import RemoteRedis
 
 logger = logging.getLogger(__name__)
 
@@ -79,20 +80,32 @@ def create_registry(
     return RedisRegistry(_create_redis_endpoint(url, clock, tls_files, get_password), mesh)
 
 
-def create_store(
+def create_registry_and_store(
     url: str,
     mesh: str,
     clock: Clock,
     tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
     get_password: PasswordProvider | None = None,
-) -> Store:
-    """Create a store client, which uses a separate connection to the registry's server.
+) -> tuple[Registry, Store]:
+    """Create a registry client and a store client. They have separate connections, except to the Sentinels.
 
     It takes the same arguments and raises the same errors as `create_registry`.
     """
+    from meshq.registry.redis.registry import RedisRegistry
     from meshq.registry.redis.store import RedisStore
 
-    return RedisStore(_create_redis_endpoint(url, clock, tls_files, get_password), mesh)
+    endpoint = _create_redis_endpoint(url, clock, tls_files, get_password)
+    return RedisRegistry(endpoint, mesh), RedisStore(endpoint, mesh)
+
+
+def create_remote_redis(
+    url: str, tls_files: ClientTlsFiles, get_password: PasswordProvider | None = None
+) -> "RemoteRedis":
+    """Create the endpoint of a Redis URL. It raises the same errors as `create_registry`."""
+    from meshq.registry.redis.remote import RemoteRedis
+
+    tls_context = ReloadingTlsContext(tls_files) if url.startswith("rediss") else None
+    return RemoteRedis(url, tls=tls_context, password=get_password)
 
 
 def create_spool(directory: Path | None, max_bytes: int) -> Spool | None:
@@ -175,7 +188,4 @@ def _create_redis_endpoint(
                 + describe_missing_package(error)
             ) from error
         return EmbeddedRedis(clock)
-    from meshq.registry.redis.connection import RemoteRedis
-
-    tls_context = ReloadingTlsContext(tls_files) if url.startswith("rediss") else None
-    return RemoteRedis(url, tls=tls_context, password=get_password)
+    return create_remote_redis(url, tls_files, get_password)

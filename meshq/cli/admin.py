@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
+from meshq.backends import create_remote_redis
 from meshq.broker.rabbitmq import url as amqp_url
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.broker.rabbitmq.management import LISTING_TIMEOUT_SECONDS, ManagementQueueStats
@@ -27,7 +28,7 @@ from meshq.registry.redis.administration import RedisUserAdmin, UserDifference
 from meshq.registry.redis.errors import URL_ENV_VAR
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.clock import SystemClock
-from meshq.runtime.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
+from meshq.runtime.tls import create_client_context, fetch_certificate_expiry
 from meshq.settings.servers import load_server_settings, tls_files
 
 CONNECT_TIMEOUT_SECONDS = 2.0
@@ -65,9 +66,8 @@ class ServerAdmin:
             management_stats = ManagementQueueStats(settings.broker_url, management_url, clock, files)
             self._stats_sources["the management API"] = management_stats.queues
             self._mesh_name = settings.mesh
-            self._redis_tls = ReloadingTlsContext(files) if settings.registry_url.startswith("rediss") else None
-            self.redis = RedisUserAdmin(settings.registry_url, self._redis_tls)
-            self._redis_url = redis_url.parse_redis_url(settings.registry_url)
+            self._redis_endpoint = create_remote_redis(settings.registry_url, files)
+            self.redis = RedisUserAdmin(self._redis_endpoint)
         except (ValueError, OSError) as error:
             exit_with_error(EXIT_INVALID_SETTINGS, str(error))
 
@@ -126,8 +126,9 @@ class ServerAdmin:
 
         With `pre`, also test whether the services can get their own users.
         """
-        yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
-        operation_findings = _run_operation_checks(probe_redis(self._redis_url, self._redis_tls, self._mesh_name))
+        url = self._redis_endpoint.url
+        yield from _check_certificates(url.hosts if url.tls else ())
+        operation_findings = _run_operation_checks(probe_redis(self._redis_endpoint, self._mesh_name))
         try:
             info, allows_anonymous_access = asyncio.run(self.redis.get_info())
             yield from check_redis(info, allows_anonymous_access, mesh_size, datetime.now(UTC))
@@ -148,11 +149,10 @@ class ServerAdmin:
         return ok_finding("can give each service its own ACL user")
 
     def _check_shared_login(self) -> Finding:
-        url = redis_url.parse_redis_url(self.shared_login)
-        tls = ReloadingTlsContext(tls_files(os.environ)) if url.tls else None
+        redis = create_remote_redis(self.shared_login, tls_files(os.environ))
         try:
             # Only the commands matter, because the control plane loads the functions.
-            finding, *_ = _run_operation_checks(probe_redis(url, tls, self._mesh_name))
+            finding, *_ = _run_operation_checks(probe_redis(redis, self._mesh_name))
         except OSError as error:
             hint = str(error).replace(URL_ENV_VAR, redis_url.SHARED_LOGIN_VARIABLE)
             finding = Finding(CheckStatus.FAILED, "cannot connect", hint)

@@ -77,8 +77,7 @@ def build_mesh_from_urls(
             list_bindings = management.bindings
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            registry = backends.create_registry(registry_url, mesh_name, clock, tls_config)
-            store = backends.create_store(registry_url, mesh_name, clock, tls_config)
+            registry, store = backends.create_registry_and_store(registry_url, mesh_name, clock, tls_config)
     blob_store: BlobStore | None = None
     with collect_errors(errors, "MESHQ_BLOB_URL"):
         blob_store = backends.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)

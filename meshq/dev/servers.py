@@ -78,15 +78,15 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         embedded_redis = EmbeddedRedis(clock, state_dir / "registry.db")
         stack.push_async_callback(embedded_redis.shutdown)
 
-    def make_registry(files: ClientTlsFiles = own_tls_files) -> Registry:
+    def make_registry() -> Registry:
         if embedded_redis is not None:
             return RedisRegistry(embedded_redis, EMBEDDED_MESH_NAME)
-        return backends.create_registry(plan.registry, plan.mesh, clock, files)
+        return backends.create_registry(plan.registry, plan.mesh, clock, own_tls_files)
 
-    def make_store(files: ClientTlsFiles = own_tls_files) -> Store:
+    def make_registry_and_store(files: ClientTlsFiles) -> tuple[Registry, Store]:
         if embedded_redis is not None:
-            return RedisStore(embedded_redis, EMBEDDED_MESH_NAME)
-        return backends.create_store(plan.registry, plan.mesh, clock, files)
+            return RedisRegistry(embedded_redis, EMBEDDED_MESH_NAME), RedisStore(embedded_redis, EMBEDDED_MESH_NAME)
+        return backends.create_registry_and_store(plan.registry, plan.mesh, clock, files)
 
     def make_sidecar_or_gateway(constructor: Callable[..., T], settings: Settings, label: str) -> T:
         """Create a sidecar or a gateway, which take the same arguments. `label` prefixes its log lines."""
@@ -97,14 +97,8 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         else:
             name = f"meshq {settings.service} {settings.instance}"
             sidecar_broker = backends.create_broker(plan.broker, name, settings.service, clock, files)
-        return constructor(
-            settings,
-            sidecar_broker,
-            make_registry(files),
-            make_store(files),
-            clock,
-            tracer=create_tracer(settings, clock),
-        )
+        registry, store = make_registry_and_store(files)
+        return constructor(settings, sidecar_broker, registry, store, clock, tracer=create_tracer(settings, clock))
 
     def make_sidecar(spec: PlannedReplica) -> Sidecar:
         constructor = partial(Sidecar, is_autoscaled=spec.app.scale is not None)
@@ -129,14 +123,15 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         list_bindings = management.bindings
         stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
+    control_registry, control_store = make_registry_and_store(own_tls_files)
     mesh = build_mesh(
         broker=control_broker,
-        registry=make_registry(),
+        registry=control_registry,
         list_queues=list_queues,
         clock=clock,
         sample_interval=stats_interval,
         blob_store=blob_store,
-        store=make_store(),
+        store=control_store,
         list_bindings=list_bindings,
     )
     return Backends(

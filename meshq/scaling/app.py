@@ -172,8 +172,9 @@ class SignalsServer:
         client_tls = tls_files(environment)
         self._server_tls = None
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            self._registry = backends.create_registry(server.registry_url, server.mesh, clock, client_tls)
-            self._store = backends.create_store(server.registry_url, server.mesh, clock, client_tls)
+            self._registry, self._store = backends.create_registry_and_store(
+                server.registry_url, server.mesh, clock, client_tls
+            )
         with collect_errors(errors, "MESHQ_BROKER_URL"):
             list_queues, get_stats_error = _create_stats_source(settings, clock, client_tls)
             self._broker = backends.create_broker(server.broker_url, "meshq signals", OPERATOR_NAME, clock, client_tls)

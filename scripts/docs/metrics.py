@@ -47,8 +47,7 @@ async def scrape_sidecar() -> str:
         )
         clock = SystemClock()
         hub = EmbeddedHub(None, clock)
-        registry = backends.create_registry(settings.registry_url, settings.mesh, clock)
-        store = backends.create_store(settings.registry_url, settings.mesh, clock)
+        registry, store = backends.create_registry_and_store(settings.registry_url, settings.mesh, clock)
         sidecar = Sidecar(settings, hub.connect("orders"), registry, store, clock)
         try:
             _record_sample_traffic(sidecar.metrics)

@@ -188,10 +188,9 @@ def _create_with_backends(settings: Settings, create_component: ComponentFactory
         get_password=get_broker_password,
     )
     with _without_opentelemetry():
-        registry = backends.create_registry(
+        registry, store = backends.create_registry_and_store(
             settings.registry_url, settings.mesh, clock, tls_files, get_registry_password
         )
-    store = backends.create_store(settings.registry_url, settings.mesh, clock, tls_files, get_registry_password)
     return create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
 
 

@@ -12,14 +12,23 @@ import redis.asyncio
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
-from meshq.interfaces import KeyState, RegistryUnavailableError, StoreUnavailableError
-from meshq.registry.redis.connection import RemoteRedis
+from meshq.interfaces import KeyState, RegistryPermissionError, RegistryUnavailableError, StoreUnavailableError
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
+from meshq.registry.redis.sentinel import POLL_INTERVAL_SECONDS
 from meshq.registry.redis.store import RedisStore
 from tests.fault.proxy import proxies
-from tests.support.servers.processes import LOOPBACK
+from tests.support.servers.processes import LOOPBACK, wait_for
 from tests.support.servers.redis import RedisDatabases
-from tests.support.servers.redis_sets import RedisNode, SentinelDeployment, key_slot, persistent_redis, redis_cluster
+from tests.support.servers.redis_sets import (
+    PASSWORD,
+    RedisNode,
+    SentinelDeployment,
+    key_slot,
+    persistent_redis,
+    redis_cluster,
+    redis_sentinel,
+)
 
 pytestmark = [pytest.mark.redis, pytest.mark.uvloop]
 
@@ -212,8 +221,7 @@ async def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sen
         watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(revision, 60)))
         old = fault_sentinel.master
         fault_sentinel.wait_replicated()
-        with fault_sentinel.sentinels[0].client() as client:
-            client.execute_command("SENTINEL", "FAILOVER", "mesh")
+        fault_sentinel.request_failover()
         await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
         assert (
             await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad())) is not None
@@ -224,6 +232,88 @@ async def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sen
         assert {snapshot.epoch for snapshot in snapshots} == {snapshots[0].epoch}
         with fault_sentinel.master.client() as client:
             assert client.exists("mq:{test}:state"), "the new server is used"
+
+
+@pytest.fixture
+def replicated_redis() -> Iterator[SentinelDeployment]:
+    with redis_sentinel(replica_count=2) as deployment:
+        yield deployment
+
+
+@asynccontextmanager
+async def open_store(url: str) -> AsyncIterator[RedisStore]:
+    store = RedisStore(RemoteRedis(url), "test")
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+async def test_write_and_its_retry_are_accepted_only_once_a_replica_has_them(
+    replicated_redis: SentinelDeployment,
+) -> None:
+    first_replica, second_replica = replicated_redis.replicas
+    async with open_store(replicated_redis.url) as store, registries(replicated_redis.url, 1) as (registry,):
+        first_replica.process.pause()
+        assert await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+
+        second_replica.process.pause()
+        with pytest.raises(StoreUnavailableError, match="only while one of its replicas is connected"):
+            await store.acquire_lease("during", "me", 600)
+        with pytest.raises(RegistryUnavailableError):  # a read could return that write
+            await registry.get_callers("orders")
+
+        first_replica.process.resume()
+        assert not await retry_until_available(lambda: store.acquire_lease("during", "you", 600))
+
+
+@pytest.mark.long
+async def test_clients_leave_a_replaced_primary_that_still_accepts_writes(replicated_redis: SentinelDeployment) -> None:
+    old_primary = replicated_redis.master
+    async with open_store(replicated_redis.url) as store:
+        assert await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+        with old_primary.client() as client:  # it cannot be demoted
+            client.execute_command("ACL", "SETUSER", "default", "-slaveof", "-replicaof")
+        replicated_redis.request_failover()
+        await asyncio.to_thread(replicated_redis.wait_failed_over, old_primary)
+        await asyncio.to_thread(wait_for, lambda: count_replicas(old_primary) == 0, 60, "the replicas to leave")
+
+        assert await retry_until_available(lambda: store.acquire_lease("after", "me", 600))
+
+    with replicated_redis.master.client() as client:
+        assert client.keys("*after*")
+
+
+def count_replicas(server: RedisNode) -> int:
+    with server.client() as client:
+        return int(client.info("replication")["connected_slaves"])
+
+
+@pytest.mark.long
+async def test_replies_are_rejected_if_the_user_may_not_wait_for_a_replica(
+    replicated_redis: SentinelDeployment,
+) -> None:
+    url = replicated_redis.url.replace(f":{PASSWORD}@", "limited:secret@")
+    for denied_command in ("wait", "publish"):
+        with replicated_redis.master.client() as client:
+            client.execute_command("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all")
+            client.execute_command("ACL", "SETUSER", "limited", f"-{denied_command}")
+        async with registries(url, 1) as (registry,):
+            with pytest.raises(RegistryPermissionError, match=denied_command):
+                await registry.snapshot()
+
+
+@pytest.mark.long
+async def test_known_primary_stays_in_use_while_no_sentinel_responds(fault_sentinel: SentinelDeployment) -> None:
+    async with registries(fault_sentinel.url, 1) as (registry,):
+        await registry.snapshot()
+        for sentinel in fault_sentinel.sentinels:
+            sentinel.kill()
+        await asyncio.sleep(2 * POLL_INTERVAL_SECONDS)
+        with fault_sentinel.servers[0].client() as client:
+            client.execute_command("CLIENT", "KILL", "TYPE", "normal")
+
+        await retry_until_available(lambda: registry.register(instance("a")))
 
 
 @pytest.mark.parametrize("back", [False, True], ids=["asked", "answered"])

@@ -47,7 +47,7 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
             *redis.args, mesh, **redis.kwargs
         ),
         "meshq.registry.redis.store.RedisStore": lambda redis, mesh: mock.store(*redis.args, mesh, **redis.kwargs),
-        "meshq.registry.redis.connection.RemoteRedis": call,
+        "meshq.registry.redis.remote.RemoteRedis": call,
         "meshq.broker.rabbitmq.management.ManagementQueueStats": mock.management,
         "meshq.backends.ReloadingTlsContext": lambda files: files,
         "meshq.backends.create_tracer": mock.spans,
@@ -109,8 +109,9 @@ def test_tls_files_are_used_only_for_urls_with_a_tls_scheme(harness: Harness, ad
     adapters.broker.side_effect = adapters.registry.side_effect = adapters.store.side_effect = None
     backends.create_broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
     backends.create_registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
-    backends.create_store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
-    chosen = [adapter.call_args.kwargs["tls"] for adapter in (adapters.broker, adapters.registry, adapters.store)]
+    backends.create_registry_and_store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    calls = (adapters.broker.call_args, *adapters.registry.call_args_list)
+    chosen = [each.kwargs["tls"] for each in calls]
     assert chosen == [None, None, adapters.files]
 
 

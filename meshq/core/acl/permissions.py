@@ -316,7 +316,7 @@ REDIS_COMMANDS = (*_ADAPTER_COMMANDS.split(), *_FUNCTION_COMMANDS.split())
 """The Redis commands that every meshq user needs.
 
 Without `info`, the storage quotas do not follow `maxmemory`, and keys that Redis evicts go undetected. Without
-`role`, the master reported by Sentinel cannot be verified.
+`role`, the primary reported by Sentinel cannot be verified.
 """
 SHARED_KEY_COMMANDS = (
     "fcall",
@@ -338,6 +338,8 @@ SHARED_KEY_COMMANDS = (
 """The Redis commands that a service may run on mesh-wide keys. None can remove a service from the registry."""
 FUNCTION_LOAD_COMMAND = "function|load"
 """The Redis command that loads functions. A user who may run it can run arbitrary code in Redis."""
+REPLICATION_CHANNEL = "meshq:replication"
+"""A Pub/Sub channel without subscribers. Behind Sentinel, clients publish to it before they wait for a replica."""
 CLUSTER_COMMANDS = ("cluster|slots", "asking")
 """Additional commands needed on Redis Cluster."""
 _LEASE_AND_OFFSET_PREFIXES = (
@@ -394,4 +396,5 @@ def mesh_acl_rules(mesh: str, *, cluster: bool = False) -> tuple[str, ...]:
 
 def _acl_rules(cluster: bool, *extra_rules: str) -> tuple[str, ...]:
     commands = (*REDIS_COMMANDS, *CLUSTER_COMMANDS) if cluster else REDIS_COMMANDS
-    return ("resetkeys", "resetchannels", "-@all", *(f"+{command}" for command in commands), *extra_rules)
+    wait_rule = f"(+publish +wait &{REPLICATION_CHANNEL})"
+    return ("resetkeys", "resetchannels", "-@all", *(f"+{command}" for command in commands), wait_rule, *extra_rules)

@@ -33,12 +33,13 @@ from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
 from meshq.kube.election import LeaderElection
 from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import CONTENT_TYPE, ComponentMetrics
 from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
-from meshq.runtime.tls import ReloadingTlsContext
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
 from meshq.settings.loader import parse_values
@@ -80,14 +81,14 @@ class Controller:
                 settings.broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), self._clock, tls_files
             )
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            tls = ReloadingTlsContext(tls_files) if settings.registry_url.startswith("rediss") else None
-            redis = RedisUserAdmin(settings.registry_url, tls)
-            self._registry = backends.create_registry(settings.registry_url, settings.mesh, self._clock, tls_files)
+            redis_endpoint = backends.create_remote_redis(settings.registry_url, tls_files)
         with collect_errors(errors, SHARED_LOGIN_VARIABLE):
             shared_login = read_shared_login(environment)
         if errors:
             raise InvalidSettingsError(errors)
-        self._store = backends.create_store(settings.registry_url, settings.mesh, self._clock, tls_files)
+        redis = RedisUserAdmin(redis_endpoint)
+        self._registry = RedisRegistry(redis_endpoint, settings.mesh)
+        self._store = RedisStore(redis_endpoint, settings.mesh)
         self._broker_admin = broker
         self._create_broker = partial(
             backends.create_broker,

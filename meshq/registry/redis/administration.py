@@ -11,15 +11,11 @@ from redis.exceptions import AuthenticationError, NoPermissionError, ResponseErr
 
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
 from meshq.core.names import format_host_port
-from meshq.registry.redis.connection import (
-    SentinelClient,
-    ServerConnection,
-    TlsContextFactory,
-    close_client,
-    create_pool,
-)
-from meshq.registry.redis.errors import REDIS_ERRORS, describe_error
-from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl, parse_redis_url
+from meshq.registry.redis.connection import ServerConnection, close_client, create_pool
+from meshq.registry.redis.errors import REDIS_ERRORS, SentinelLoginError, describe_error
+from meshq.registry.redis.remote import RemoteRedis
+from meshq.registry.redis.sentinel import SentinelClient
+from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl
 from meshq.runtime.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 10.0
@@ -46,16 +42,13 @@ class RedisUserAdmin:
     The methods raise `OSError`, with a message that suggests a fix, if Redis is unavailable or rejects a command.
 
     Args:
-        url: Redis URL. Its user must be an administrator.
-        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
-
-    Raises:
-        ValueError: The URL is invalid.
+        redis: The servers. The user of its URL must be an administrator.
     """
 
-    def __init__(self, url: str, tls: TlsContextFactory | None = None) -> None:
-        self._url = parse_redis_url(url)
-        self._get_tls_context = tls
+    def __init__(self, redis: RemoteRedis) -> None:
+        self._url = redis.url
+        self._get_tls_context = redis.tls
+        self._sentinels = redis.sentinels
 
     @property
     def is_cluster(self) -> bool:
@@ -125,9 +118,9 @@ class RedisUserAdmin:
             if self._url.kind is not RedisKind.SENTINEL:
                 return
             anonymous_url = replace(self._url, user="", password="", sentinel_user="", sentinel_password="")
-            sentinels = SentinelClient(anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
-            with suppress(AuthenticationError, NoPermissionError):
-                await sentinels.discover_master(self._url.master)
+            with suppress(SentinelLoginError):
+                async with SentinelClient(anonymous_url, self._get_tls_context) as sentinels:
+                    await sentinels.get_primary()
                 return
         raise PermissionError(f"the Sentinels require a password, which sidecars do not receive; {_SHARED_LOGIN_HINT}")
 
@@ -181,9 +174,9 @@ class RedisUserAdmin:
         if self.is_cluster:
             return await self._discover_slot_owners()
         master = self._url.hosts[0]
-        if self._url.kind is RedisKind.SENTINEL:
-            sentinels = SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
-            master = await sentinels.discover_master(self._url.master)
+        if self._sentinels is not None:
+            async with self._sentinels:
+                master = (await self._sentinels.get_primary()).address
         async with self._open_client(master) as client:
             replication_info = (await _execute(client, "INFO", "replication")).items()
         replicas = [value for name, value in replication_info if name.startswith("slave") and isinstance(value, dict)]

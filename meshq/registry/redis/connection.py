@@ -1,10 +1,7 @@
-"""Connections to a standalone Redis server, a Sentinel-managed master, or a Redis cluster.
+"""Connections to a standalone Redis server or a Redis cluster. The module `sentinel` builds on them.
 
 Connections are opened on demand, and one that broke while idle is replaced before its next use. Timeouts and retries
 are left to the caller, because blocking reads need longer timeouts than other commands.
-
-Sentinel: the master is looked up for every new connection. This also follows failovers, because a demoted master closes
-its connections. All Sentinels are queried concurrently, so unreachable ones cause no delay.
 
 Cluster: the slot map is fetched from the servers, updated by MOVED redirects, and fetched again after a failure.
 """
@@ -13,24 +10,21 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from redis._parsers import _AsyncRESP2Parser
 from redis.asyncio import Redis
 from redis.asyncio.connection import Connection, ConnectionPool
 from redis.asyncio.retry import Retry
-from redis.asyncio.sentinel import MasterNotFoundError, SentinelConnectionPool, SentinelManagedConnection
 from redis.backoff import NoBackoff
 from redis.crc import key_slot
 from redis.credentials import CredentialProvider
 from redis.exceptions import (
     AskError,
-    AuthenticationError,
     ClusterDownError,
     ConnectionError,
     MovedError,
-    NoPermissionError,
     ReadOnlyError,
     RedisError,
     ResponseError,
@@ -41,11 +35,9 @@ from meshq.registry.redis.errors import (
     CONNECTION_ERRORS,
     REDIS_ERRORS,
     NotAClusterError,
-    describe_error,
     is_generic_error,
 )
-from meshq.registry.redis.records import pairs_to_dict
-from meshq.registry.redis.url import Address, Password, RedisKind, RedisUrl, parse_redis_url
+from meshq.registry.redis.url import Address, RedisUrl
 from meshq.runtime import tcp
 
 TlsContextFactory = Callable[[], ssl.SSLContext]
@@ -95,63 +87,20 @@ class RedisEndpoint(Protocol):
     """
 
     def connect(self, timeout: float, *, single_connection: bool = False) -> RedisConnection:
-        """Create a connection. The function `connect` describes the arguments."""
+        """Create a connection. No network I/O happens until the first command.
+
+        Args:
+            timeout: Timeout for one connection attempt, in seconds.
+            single_connection: Open at most one connection to each server, so that calls run one after another.
+        """
 
     def describe_error(self, error: BaseException, timeout: float) -> str:
         """Return a message for a call that failed, and whose timeout was `timeout` seconds."""
 
 
-class RemoteRedis:
-    """A `RedisEndpoint` on the network.
-
-    Args:
-        url: Redis URL (see `parse_redis_url`).
-        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
-        password: Overrides the password in the URL.
-
-    Raises:
-        ValueError: The URL is invalid.
-    """
-
-    is_remote = True
-
-    def __init__(self, url: str, *, tls: TlsContextFactory | None = None, password: Password | None = None) -> None:
-        self._url = parse_redis_url(url, password)
-        self._tls = tls
-        self.location = self._url.location
-
-    def connect(self, timeout: float, *, single_connection: bool = False) -> RedisConnection:
-        return connect(self._url, timeout, self._tls, single_connection=single_connection)
-
-    def describe_error(self, error: BaseException, timeout: float) -> str:
-        return describe_error(error, self._url, timeout)
-
-
 def limit_call(endpoint: RedisEndpoint, seconds: float) -> AbstractAsyncContextManager[object]:
     """Return a context that raises `TimeoutError` if a remote server takes longer than `seconds`."""
     return asyncio.timeout(seconds) if endpoint.is_remote else nullcontext()
-
-
-def connect(
-    url: RedisUrl, timeout: float, tls: TlsContextFactory | None = None, *, single_connection: bool = False
-) -> RedisConnection:
-    """Create a connection of the kind that the URL specifies. No network I/O happens until the first command.
-
-    Args:
-        url: The parsed Redis URL.
-        timeout: Timeout for one connection attempt, in seconds.
-        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
-        single_connection: Open at most one connection to each server, so that calls run one after another.
-    """
-    match url.kind:
-        case RedisKind.SENTINEL:
-            options = _build_pool_options(url, timeout, tls) | {"connection_class": _MasterConnection}
-            pool = SentinelConnectionPool(url.master, SentinelClient(url, timeout, tls), **options)  # type: ignore[no-untyped-call]
-            return ServerConnection(pool, single_connection)
-        case RedisKind.CLUSTER:
-            return ClusterConnection(url, timeout, tls, single_connection)
-        case RedisKind.SERVER:
-            return ServerConnection(create_pool(url.hosts[0], url, timeout, tls), single_connection)
 
 
 class ServerConnection:
@@ -216,9 +165,10 @@ async def close_client(client: Redis) -> None:
         raise
 
 
-class _DynamicTlsConnection(Connection):
-    """A connection that fetches a fresh TLS context each time it connects, and does not wait for unresponsive DNS.
+class DynamicTlsConnection(Connection):
+    """A connection that fetches a fresh TLS context each time it connects.
 
+    It waits neither for unresponsive DNS when it connects, nor for a dead server when it closes.
     It is unencrypted if `tls` is None.
     """
 
@@ -242,6 +192,12 @@ class _DynamicTlsConnection(Connection):
     def _connection_arguments(self) -> Mapping[str, Any]:
         tls_arguments = {"ssl": self._tls(), "server_hostname": self.host} if self._tls else {}
         return {"host": self._ip, "port": self.port, **tls_arguments}
+
+    async def disconnect(self, *args: Any, **kwargs: Any) -> None:
+        # An orderly close would first wait for the server to read the unsent data and to end the TLS session.
+        if self._writer is not None:
+            self._writer.transport.abort()
+        await super().disconnect(*args, **kwargs)
 
     async def send_packed_command(self, command: bytes | str | Iterable[bytes], check_health: bool = True) -> None:
         try:
@@ -272,7 +228,7 @@ def create_pool(address: Address, url: RedisUrl, timeout: float, tls: TlsContext
     """Create a connection pool for `address`, with the credentials and database of `url`."""
     host, port = address
     return ConnectionPool(
-        connection_class=_DynamicTlsConnection, host=host, port=port, **_build_pool_options(url, timeout, tls)
+        connection_class=DynamicTlsConnection, host=host, port=port, **build_pool_options(url, timeout, tls)
     )
 
 
@@ -290,7 +246,7 @@ class RotatingCredentialProvider(CredentialProvider):
         return self.get_credentials()
 
 
-def _build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> dict[str, Any]:
+def build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> dict[str, Any]:
     credentials: dict[str, Any]
     if callable(url.password):
         credentials = {"credential_provider": RotatingCredentialProvider(url.user, url.password)}
@@ -482,83 +438,3 @@ async def _gather_then_raise(awaitables: Iterable[Awaitable[None]]) -> None:
     for error in await asyncio.gather(*awaitables, return_exceptions=True):
         if error is not None:
             raise error
-
-
-SENTINEL_EXTRA_WAIT_SECONDS = 0.1
-"""How long to wait for more Sentinels after the first reply. The reply with the highest config epoch is used."""
-
-
-class _MasterConnection(SentinelManagedConnection, _DynamicTlsConnection):
-    async def on_connect_check_health(self, check_health: bool = True) -> None:
-        """Run the connection handshake, and verify that the server is a master.
-
-        A partitioned Sentinel can report a former master.
-        """
-        await super().on_connect_check_health(check_health)
-        await self.send_command("ROLE", check_health=False)
-        try:
-            role = await self.read_response()
-        except NoPermissionError:
-            return
-        if role[0] != b"master":
-            raise ConnectionError("the master reported by the Sentinels has become a replica")
-
-
-class SentinelClient:
-    """Looks up the master through the Sentinels, with the interface that redis-py's pool expects."""
-
-    def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> None:
-        self._url = url
-        self._timeout = timeout
-        self._get_tls_context = tls
-
-    async def discover_master(self, name: str) -> Address:
-        """Return the address of the master called `name`.
-
-        If no Sentinel responds, the last connection error is raised.
-
-        Raises:
-            MasterNotFoundError: No Sentinel reports a running master of that name.
-        """
-        requests = [self._query_sentinel(host, name) for host in self._url.hosts]
-        states = [
-            reply for reply in await gather_fastest_results(requests, SENTINEL_EXTRA_WAIT_SECONDS) if reply is not None
-        ]
-        if not states:
-            raise MasterNotFoundError(
-                f"the Sentinels report no running master {name!r}: check the master name in the URL's path"
-            )
-        latest_state = max(states, key=lambda state: int(state[b"config-epoch"]))
-        return latest_state[b"ip"].decode(), int(latest_state[b"port"])
-
-    async def _query_sentinel(self, host: Address, name: str) -> dict[bytes, bytes] | None:
-        """Return one Sentinel's information about the master, or None if the master is unknown or down."""
-        url = self._url
-        try:
-            return await self._fetch_master_state(host, name, url.sentinel_user, url.sentinel_password)
-        except AuthenticationError:
-            if url.sentinel_password or not url.password:
-                raise
-            return await self._fetch_master_state(host, name, url.user, url.password)
-
-    async def _fetch_master_state(
-        self, host: Address, name: str, user: str, password: Password
-    ) -> dict[bytes, bytes] | None:
-        sentinel_url = replace(self._url, user=user, password=password, db=0)
-        # Avoid `async with Redis`: a cancellation at the end of that block leaks its connection.
-        connection = create_pool(host, sentinel_url, self._timeout, self._get_tls_context).make_connection()  # type: ignore[no-untyped-call]
-        try:
-            await connection.send_command("SENTINEL", "MASTER", name)
-            reply: list[Any] = await connection.read_response()
-        except ResponseError as error:
-            if is_generic_error(error):
-                # Tell an unknown master from a server that is not a Sentinel: only a Sentinel replies nil.
-                await connection.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
-                if await connection.read_response() is None:
-                    return None
-            raise
-        finally:
-            await connection.disconnect()
-        state = pairs_to_dict(reply)
-        flags = state[b"flags"].split(b",")
-        return None if b"s_down" in flags or b"o_down" in flags else state

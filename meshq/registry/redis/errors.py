@@ -5,7 +5,7 @@ import ssl
 
 from redis import exceptions
 
-from meshq.registry.redis.url import RedisUrl
+from meshq.registry.redis.url import RedisKind, RedisUrl
 
 URL_ENV_VAR = "MESHQ_REGISTRY_URL"
 MAX_CAUSE_DEPTH = 5
@@ -31,6 +31,14 @@ class NotAClusterError(exceptions.ResponseError):
     """The Redis server is not in cluster mode: it rejected CLUSTER SLOTS."""
 
 
+class PrimaryNotFoundError(exceptions.ConnectionError):
+    """The Sentinels report no running primary."""
+
+
+class SentinelLoginError(exceptions.ConnectionError):
+    """The Sentinels do not let this client run a query."""
+
+
 def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
     """Return an error message that names the Redis server, the cause and, where known, the fix.
 
@@ -41,6 +49,8 @@ def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
     """
     if isinstance(error, TimeoutError):
         hint = "; is it reachable, and does that port expect TLS?" if url.tls else ""
+        if url.kind is RedisKind.SENTINEL:
+            hint += "; a primary responds only while one of its replicas is connected"
         return f"Redis at {url.location} did not respond within {timeout:g} s{hint}"
     return f"Redis at {url.location} {_describe_cause(error)}"
 
@@ -52,7 +62,7 @@ def _describe_cause(error: BaseException) -> str:
         case exceptions.NoPermissionError() as response_error:
             return f"denied a command: {response_error}; the user lacks permissions (access rights) that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():
-            return f"is a replica: point {URL_ENV_VAR} at the master, or at the Sentinels with redis+sentinel://"
+            return f"is a replica: point {URL_ENV_VAR} at the primary, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():
             return "is full and rejects writes: raise its maxmemory"
         case exceptions.BusyLoadingError():
@@ -77,6 +87,11 @@ def _describe_cause(error: BaseException) -> str:
             return f"has an unknown host name: check {URL_ENV_VAR} and the DNS"
         case ConnectionRefusedError():
             return "does not accept connections: is it running?"
+        case SentinelLoginError() as login_error:
+            return (
+                f"cannot be found through the Sentinels: {login_error}; let their default user run it, or set "
+                f"sentinel_password in {URL_ENV_VAR}"
+            )
         case NotAClusterError():
             return f"is not a cluster: use redis:// or redis+sentinel:// in {URL_ENV_VAR}"
         case FunctionMissingError() as missing_function_error:

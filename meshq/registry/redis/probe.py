@@ -14,8 +14,9 @@ import msgpack
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
-from meshq.registry.redis.connection import RedisCommand, RedisConnection, TlsContextFactory, connect
+from meshq.registry.redis.connection import RedisCommand, RedisConnection
 from meshq.registry.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.scripts import build_library, function_name, library_name
 from meshq.registry.redis.url import RedisUrl
 from meshq.runtime.tasks import TimeLimit
@@ -40,21 +41,21 @@ TEST_COMMANDS = (
 _SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
 
 
-async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -> list[Finding]:
+async def probe_redis(redis: RemoteRedis, mesh: str) -> list[Finding]:
     """Test the Redis commands, Lua functions and value size that meshq needs, and return the findings.
 
     Raises:
         OSError: Redis is unavailable, is a replica, or rejects the login.
     """
-    connection = connect(url, TIMEOUT_SECONDS, tls, single_connection=True)
-    checker = _RedisChecker(connection, url, mesh)
+    connection = redis.connect(TIMEOUT_SECONDS, single_connection=True)
+    checker = _RedisChecker(connection, redis.url, mesh)
     try:
         findings = [await checker.check_commands()]
         if findings[0].status is CheckStatus.OK:
             findings += [*await checker.check_functions(), await checker.check_large_value()]
         return findings
     except REDIS_ERRORS as error:
-        raise OSError(describe_error(error, url, TIMEOUT_SECONDS)) from error
+        raise OSError(redis.describe_error(error, TIMEOUT_SECONDS)) from error
     finally:
         await connection.close()
 

@@ -12,6 +12,7 @@ from meshq.cli.main import app
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.users import ServerUsers
 from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.runtime.clock import SystemClock
 from meshq.settings.servers import ServerSettings
 from tests.support.servers.find import redis_host
@@ -79,7 +80,9 @@ def test_policy_distributes_the_shared_login_and_plans_only_broker_users(
 async def test_controller_distributes_the_shared_login(rabbitmq: Cluster, broker_url: str, login: str) -> None:
     broker = BrokerAdmin(broker_url, rabbitmq.management_url, SystemClock())
     settings = ServerSettings(broker_url, login)
-    users = ServerUsers(settings, broker, RedisUserAdmin(login), PasswordDeriver([SECRET]), ca=None, shared_login=login)
+    users = ServerUsers(
+        settings, broker, RedisUserAdmin(RemoteRedis(login)), PasswordDeriver([SECRET]), ca=None, shared_login=login
+    )
 
     await users.refresh("cluster", cluster_id="cluster")
     await users.put_redis_users({"orders_shop": "uid"})

@@ -6,8 +6,8 @@ import redis
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.registry.redis.probe import probe_redis
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.scripts import build_library
-from meshq.registry.redis.url import parse_redis_url
 from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisServer
 from tests.support.servers.redis_sets import RedisCluster, SentinelDeployment
@@ -17,11 +17,7 @@ pytestmark = pytest.mark.redis
 
 
 async def get_problems(url: str) -> list[Finding]:
-    return [
-        finding
-        for finding in await probe_redis(parse_redis_url(url), None, MESH)
-        if finding.status is not CheckStatus.OK
-    ]
+    return [finding for finding in await probe_redis(RemoteRedis(url), MESH) if finding.status is not CheckStatus.OK]
 
 
 def create_user(server_url: str, *rules: str) -> str:

@@ -15,6 +15,7 @@ import pytest
 import redis
 
 from meshq.core.acl import permissions
+from meshq.core.acl.permissions import REPLICATION_CHANNEL
 from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.job_updates import Accept, Cancel, Report
@@ -42,9 +43,9 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.full_backlogs import REPORT_SCOPE
-from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.scripts import function_name
 from meshq.registry.redis.store import RedisStore
 from tests.contract.registry.backends import (
@@ -259,6 +260,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
                 ("ACL", "LIST"),
                 ("CLIENT", "LIST"),
                 ("SUBSCRIBE", "x"),
+                ("PUBLISH", "__sentinel__:hello", "x"),  # the Sentinels exchange their configuration there
             ),
         ]
         keys = RegistryKeys(MESH).service_keys("orders")
@@ -278,6 +280,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         for forbidden_command in forbidden_commands:
             with pytest.raises(redis.exceptions.NoPermissionError):
                 evil.execute_command(*forbidden_command)
+        assert evil.publish(REPLICATION_CHANNEL, "") == evil.wait(0, 0) == 0
         assert {key: admin.dump(key) for key in orders_data} == orders_data
     async with users.sidecar("evil") as (registry, store):
         for name in ("orders", "evil"):

@@ -32,8 +32,9 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.registry.redis.administration import RedisUserAdmin
-from meshq.registry.redis.connection import RemoteRedis, SentinelClient
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
+from meshq.registry.redis.sentinel import SentinelClient
 from meshq.registry.redis.store import RedisStore
 from meshq.registry.redis.url import parse_redis_url
 from meshq.runtime.clock import SystemClock
@@ -59,10 +60,9 @@ def tls_server() -> Iterator[TlsRedis]:
 async def open_registry_and_store(
     url: str, tls: ReloadingTlsContext | None = None
 ) -> AsyncIterator[tuple[RedisRegistry, RedisStore]]:
-    registry, store = (
-        RedisRegistry(RemoteRedis(url, tls=tls), MESH),
-        RedisStore(RemoteRedis(url, tls=tls), MESH, timeout=TIMEOUT_SECONDS),
-    )
+    endpoint = RemoteRedis(url, tls=tls)
+    registry = RedisRegistry(endpoint, MESH)
+    store = RedisStore(endpoint, MESH, timeout=TIMEOUT_SECONDS)
     try:
         yield registry, store
     finally:
@@ -257,28 +257,45 @@ async def test_unreachable_sentinels_are_skipped(redis_sentinel: SentinelDeploym
             await registry.snapshot()
 
 
-async def test_cancelled_sentinel_query_leaks_no_connection(
-    redis_sentinel: SentinelDeployment,
-) -> None:
-    """Queries to slow Sentinels are cancelled once another has replied.
+async def test_process_keeps_one_connection_to_each_sentinel(redis_sentinel: SentinelDeployment) -> None:
+    def count_clients() -> set[int]:
+        return {sentinel.count_clients(last_command="sentinel|master") for sentinel in redis_sentinel.sentinels}
 
-    A leaked connection fails this test with a ResourceWarning, at the latest when the event loop closes.
-    """
-    sentinels = SentinelClient(parse_redis_url(redis_sentinel.url), TIMEOUT_SECONDS, None)
+    async def has_clients(count: int) -> bool:
+        return count_clients() == {count}
+
+    redis_sentinel.flush()
+    registry, store = backends.create_registry_and_store(redis_sentinel.url, MESH, SystemClock())
+    try:
+        await exercise_all_operations(registry, store)
+        await eventually(lambda: has_clients(1))
+    finally:
+        await registry.close()
+        await store.close()
+    await eventually(lambda: has_clients(0))
+
+
+async def test_cancelled_sentinel_query_leaks_no_connection(redis_sentinel: SentinelDeployment) -> None:
+    """A leaked connection fails this test with a ResourceWarning, at the latest when the event loop closes."""
+
+    async def list_servers() -> list[tuple[str, int]]:
+        async with SentinelClient(parse_redis_url(redis_sentinel.url), tls=None) as sentinels:
+            return await sentinels.list_servers()
+
     for iterations in itertools.count():
-        query = asyncio.create_task(sentinels.discover_master(MASTER))
+        query = asyncio.create_task(list_servers())
         for _ in range(iterations):
             await asyncio.sleep(0)
         cancelled = query.cancel()
         await asyncio.wait([query])
         if not cancelled:
             break
-    assert query.result() == ("127.0.0.1", redis_sentinel.master.port)
+    assert query.result() == [("127.0.0.1", redis_sentinel.master.port), ("127.0.0.1", redis_sentinel.replica.port)]
 
 
 async def test_cancelled_user_listing_leaks_no_connection(redis_url: str) -> None:
     """A leaked connection fails this test with a ResourceWarning."""
-    admin = RedisUserAdmin(redis_url)
+    admin = RedisUserAdmin(RemoteRedis(redis_url))
     for iterations in itertools.count():
         listing = asyncio.create_task(admin.locate_users())
         for _ in range(iterations):
@@ -314,8 +331,7 @@ async def test_sentinel_login_falls_back_to_master_password(redis_sentinel: Sent
 
 async def test_tls_connections_survive_certificate_rotation(tls_server: TlsRedis) -> None:
     files = (tls_server.ca, tls_server.cert, tls_server.key)
-    registry = backends.create_registry(tls_server.url, MESH, SystemClock(), files)
-    store = backends.create_store(tls_server.url, MESH, SystemClock(), files)
+    registry, store = backends.create_registry_and_store(tls_server.url, MESH, SystemClock(), files)
     try:
         await store.open()
         await registry.register(make_instance())
@@ -372,7 +388,8 @@ async def test_misconfigured_url_errors_name_the_cause(
     replica = redis_sentinel.replica
     assert "is a replica" in await get_register_error(f"redis://:{PASSWORD}@127.0.0.1:{replica.port}")
     unknown_master_url = redis_sentinel.url.replace(f"/{MASTER}?", "/nobody?")
-    assert "report no running master 'nobody'" in await get_register_error(unknown_master_url)
+    assert "know no primary 'nobody'" in await get_register_error(unknown_master_url)
+    assert "set sentinel_password" in await get_register_error(redis_sentinel.url.partition("?")[0])
     async with open_registry_and_store(f"redis://127.0.0.1:{elsewhere}") as (_, store):
         with pytest.raises(
             StoreUnavailableError, match=r"is a cluster node: use redis\+cluster:// in MESHQ_REGISTRY_URL"

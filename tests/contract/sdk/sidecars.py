@@ -41,8 +41,7 @@ class AdapterFactories(NamedTuple):
     """Factories for the adapters that each sidecar uses."""
 
     broker: Callable[[str], Broker]
-    registry: Callable[[], Registry]
-    store: Callable[[], Store]
+    registry_and_store: Callable[[], tuple[Registry, Store]]
     close: Callable[[], Coroutine[Any, Any, None]]
     max_body_bytes: int
     """The maximum body size."""
@@ -52,7 +51,7 @@ def embedded_adapters(clock: Clock) -> AdapterFactories:
     hub = EmbeddedHub(None, clock)
     redis = EmbeddedRedis(clock)
     return AdapterFactories(
-        hub.connect, lambda: RedisRegistry(redis, "sdk"), lambda: RedisStore(redis, "sdk"), hub.close, 4 * 2**20
+        hub.connect, lambda: (RedisRegistry(redis, "sdk"), RedisStore(redis, "sdk")), hub.close, 4 * 2**20
     )
 
 
@@ -62,8 +61,7 @@ def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> Adapt
 
     return AdapterFactories(
         lambda service: backends.create_broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
-        lambda: backends.create_registry(registry_url, "sdk", clock),
-        lambda: backends.create_store(registry_url, "sdk", clock),
+        lambda: backends.create_registry_and_store(registry_url, "sdk", clock),
         close,
         500_000,
     )
@@ -121,7 +119,7 @@ class SidecarPair:
             "MESHQ_DRAIN_TIMEOUT": "5s",
         }
         settings = with_instance_defaults(load_settings(environment))
-        sidecar = Sidecar(settings, servers.broker(service), servers.registry(), servers.store(), clock)
+        sidecar = Sidecar(settings, servers.broker(service), *servers.registry_and_store(), clock)
         await sidecar.start()
         return sidecar
 

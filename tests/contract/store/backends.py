@@ -9,7 +9,7 @@ import redis.asyncio
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import Store
 from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.connection import RemoteRedis
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock
 

@@ -15,8 +15,8 @@ from meshq.core.job_updates import Accept, Cancel, Read, Report
 from meshq.core.jobs import JobQuery, JobState
 from meshq.interfaces import KeyLookup, KeyState, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
-from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend

@@ -29,8 +29,8 @@ from meshq.core.names import qualify
 from meshq.core.protocol.declarations import Binding
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.runtime.tls import SYSTEM_TLS_FILES

@@ -1,4 +1,4 @@
-"""Special Redis deployments: a cluster, a replicated pair with Sentinels, a persistent server and a TLS server."""
+"""Special Redis deployments: a cluster, replicated servers with Sentinels, a persistent server and a TLS server."""
 
 import tempfile
 from collections.abc import Iterator
@@ -52,6 +52,10 @@ class RedisNode:
 
     def kill(self) -> None:
         self.process.kill()
+
+    def count_clients(self, last_command: str) -> int:
+        with self.client() as client:
+            return sum(each["cmd"] == last_command for each in client.client_list())
 
 
 @contextmanager
@@ -143,7 +147,7 @@ def _is_cluster_healthy(node: RedisNode) -> bool:
 
 
 class SentinelDeployment:
-    """A password-protected master and replica, and three Sentinels with a separate password."""
+    """A password-protected primary and its replicas, and three Sentinels with a separate password."""
 
     def __init__(self, servers: list[RedisNode], sentinels: list[RedisNode], host: RedisHost, spare_port: int) -> None:
         self._host = host
@@ -155,14 +159,21 @@ class SentinelDeployment:
 
     @property
     def master(self) -> RedisNode:
-        """The master according to the Sentinels."""
-        with self.sentinels[0].client() as client:
-            address = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
-        return next(node for node in self.servers if node.port == int(address[1]))
+        """The primary according to the first Sentinel that responds."""
+        for sentinel in self.sentinels:
+            with suppress(redis.ConnectionError, redis.TimeoutError), sentinel.client() as client:
+                _, port = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
+                return next(node for node in self.servers if node.port == int(port))
+        raise redis.ConnectionError("no Sentinel responds")
+
+    @property
+    def replicas(self) -> list[RedisNode]:
+        master = self.master
+        return [node for node in self.servers if node is not master]
 
     @property
     def replica(self) -> RedisNode:
-        return next(node for node in self.servers if node is not self.master)
+        return self.replicas[0]
 
     def flush(self) -> None:
         with self.master.client() as client:
@@ -173,13 +184,13 @@ class SentinelDeployment:
         return RedisNode(self._host, self._spare_port, options, sentinel=True)
 
     def wait_replicated(self) -> None:
-        """Wait until the replica has caught up with the master."""
+        """Wait until every replica has caught up with the primary."""
 
         def is_replicated() -> bool:
             with self.master.client() as client:
                 # WAIT covers only the writes up to this connection's last one. PUBLISH is replicated and stores nothing.
                 client.publish("replicated", "")
-                return bool(client.wait(1, 100))
+                return bool(client.wait(len(self.replicas), 100) == len(self.replicas))
 
         wait_for(is_replicated, START_TIMEOUT, "the replica to have everything", poll=0.05)
 
@@ -191,8 +202,25 @@ class SentinelDeployment:
             poll=0.05,
         )
 
+    def hand_over(self) -> None:
+        """Replace the primary without losing a write, as the chart's preStop hook does."""
+        old_master = self.master
+        with old_master.client() as client:
+            client.execute_command("CLIENT", "PAUSE", 15_000, "WRITE")
+        self.request_failover()
+        self.wait_failed_over(old_master)
+
+    def request_failover(self) -> None:
+        """Run `SENTINEL FAILOVER` on a Sentinel that is not beside the primary."""
+        with self.get_sentinel(self.replica).client() as client:
+            client.execute_command("SENTINEL", "FAILOVER", MASTER)
+
+    def get_sentinel(self, server: RedisNode) -> RedisNode:
+        """Return the Sentinel that would be in the same pod as a server."""
+        return self.sentinels[self.servers.index(server)]
+
     def restore(self) -> None:
-        """Restart stopped servers, and wait until every Sentinel sees one master with one replica."""
+        """Restart stopped servers, and wait until every Sentinel sees one primary with all replicas."""
         for node in (*self.servers, *self.sentinels):
             node.start()
         wait_for(self._is_healthy, START_TIMEOUT, "master, replica and Sentinels", poll=0.05)
@@ -205,10 +233,12 @@ class SentinelDeployment:
                     states.append(client.sentinel_master(MASTER))
             agreed = len({(state["ip"], state["port"]) for state in states}) == 1
             healthy = all(
-                state["num-slaves"] == 1 and state["num-other-sentinels"] == 2 and not state["is_sdown"]
+                state["num-slaves"] == len(self.servers) - 1
+                and state["num-other-sentinels"] == 2
+                and not state["is_sdown"]
                 for state in states
             )
-            return agreed and healthy and self._is_master(self.master) and self._is_replicating(self.replica)
+            return agreed and healthy and self._is_master(self.master) and all(map(self._is_replicating, self.replicas))
         return False
 
     @staticmethod
@@ -225,24 +255,28 @@ class SentinelDeployment:
 
 
 @contextmanager
-def redis_sentinel() -> Iterator[SentinelDeployment]:
-    ports = [free_port() for _ in range(6)]
-    with redis_host(ports) as host:
-        base_options = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
-        fast_sync_options = {"repl-diskless-sync-delay": "0", "repl-timeout": "5"}
-        master = RedisNode(host, ports[0], base_options | fast_sync_options)
-        replica_options = {"replicaof": f"{LOOPBACK} {master.port}"}
-        replica = RedisNode(host, ports[1], base_options | fast_sync_options | replica_options)
+def redis_sentinel(replica_count: int = 1, down_after_ms: int = 1000) -> Iterator[SentinelDeployment]:
+    """Run a primary, its replicas and three Sentinels. With two replicas, meshq waits for one in every round trip."""
+    master_port = free_port()
+    replica_ports = [free_port() for _ in range(replica_count)]
+    sentinel_ports = [free_port() for _ in range(3)]
+    spare_port = free_port()
+    with redis_host([master_port, *replica_ports, *sentinel_ports, spare_port]) as host:
+        options = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
+        options |= {"repl-diskless-sync-delay": "0", "repl-timeout": "5", "repl-ping-replica-period": "2"}
+        replica_options = options | {"replicaof": f"{LOOPBACK} {master_port}"}
+        servers = [RedisNode(host, master_port, options)]
+        servers += [RedisNode(host, port, replica_options) for port in replica_ports]
         sentinel_options = {
             "requirepass": SENTINEL_PASSWORD,
-            "sentinel monitor": f"{MASTER} {LOOPBACK} {master.port} 2",
+            "sentinel monitor": f"{MASTER} {LOOPBACK} {master_port} 2",
             "sentinel auth-pass": f"{MASTER} {PASSWORD}",
             "sentinel sentinel-pass": SENTINEL_PASSWORD,
-            "sentinel down-after-milliseconds": f"{MASTER} 1000",
+            "sentinel down-after-milliseconds": f"{MASTER} {down_after_ms}",
             "sentinel failover-timeout": f"{MASTER} 5000",
         }
-        sentinels = [RedisNode(host, port, sentinel_options, sentinel=True) for port in ports[2:5]]
-        deployment = SentinelDeployment([master, replica], sentinels, host, ports[5])
+        sentinels = [RedisNode(host, port, sentinel_options, sentinel=True) for port in sentinel_ports]
+        deployment = SentinelDeployment(servers, sentinels, host, spare_port)
         deployment.restore()
         yield deployment
 
