@@ -26,6 +26,7 @@ class FlushLoop:
         self._interval_seconds = interval_seconds
         self._is_running = False
         self._is_closed = False
+        self._emptied = asyncio.Event()
         self._tasks = BackgroundTasks()
 
     def wake(self) -> None:
@@ -33,6 +34,13 @@ class FlushLoop:
         if not self._is_running and not self._is_closed:
             self._is_running = True
             self._tasks.start(self._run(), self._name)
+
+    async def wait_until_empty(self) -> None:
+        """Wait until the buffer has been written, however long the store is unavailable."""
+        while self._buffer:
+            self._emptied.clear()
+            self.wake()
+            await self._emptied.wait()
 
     async def close(self) -> None:
         """Stop the loop and flush once more."""
@@ -44,6 +52,9 @@ class FlushLoop:
         try:
             while self._buffer:
                 succeeded = await self._flush()
+                if not self._buffer:
+                    self._emptied.set()
                 await asyncio.sleep(self._interval_seconds if succeeded else FLUSH_RETRY_SECONDS)
+            self._emptied.set()  # the buffer's owner can also write items itself
         finally:
             self._is_running = False

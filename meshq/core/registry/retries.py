@@ -17,7 +17,7 @@ class RetryBucket(NamedTuple):
     queue: str
 
 
-class RetryBatch(Struct, frozen=True, kw_only=True, tag=True):
+class RetryBatch(Struct, frozen=True, kw_only=True):
     """Retries to add to the counts. A writer may repeat its latest batch, which is then counted only once."""
 
     writer: str

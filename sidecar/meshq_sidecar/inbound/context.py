@@ -19,7 +19,7 @@ from meshq_sidecar.inbound.checkpoints import CheckpointWriter
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
-from meshq_sidecar.inbound.outages import RecordOutages
+from meshq_sidecar.inbound.outages import OutageTracker
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.settlement import Settlement
@@ -52,7 +52,7 @@ class InboundContext:
     """Checks the app after it has dropped a connection."""
     idempotency_guard: IdempotencyGuard
     checkpoints: CheckpointWriter
-    outages: RecordOutages
+    outages: OutageTracker
     settlement: Settlement
     telemetry: Telemetry
     counters: InboundCounters

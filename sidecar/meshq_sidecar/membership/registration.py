@@ -26,7 +26,7 @@ from meshq.core.registry.instances import (
     Snapshot,
 )
 from meshq.core.registry.load_reports import LoadReport
-from meshq.interfaces import Clock, FencedError, Registry
+from meshq.interfaces import Clock, FencedError, Registry, RegistryPermissionError, RegistryUnavailableError
 from meshq.messaging.topic_usage import TopicUsage
 from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.membership.current_version import CurrentVersionWriter
@@ -185,7 +185,7 @@ class Registration:
         self._sync_requested.set()
 
     async def deregister(self) -> None:
-        """Wait for any pending registry request, then deregister on a best-effort basis.
+        """Wait for any pending registry request, then deregister, however long the registry is unavailable.
 
         The instance never registers again, even if this call is cancelled.
         """
@@ -198,12 +198,22 @@ class Registration:
                 self._heartbeat_task.cancel()
 
     async def _deregister(self) -> None:
-        if self.generation is None or self.fenced:
-            return
+        while self.generation is not None and not self.fenced:
+            if await self._try_deregister(self.generation):
+                self.generation = None
+            else:
+                await asyncio.sleep(MIN_BACKOFF_SECONDS)
+
+    async def _try_deregister(self, generation: int) -> bool:
+        """Return False if the request should be retried."""
         try:
-            await self.registry.deregister(self.instance.service, self.instance.id, self.generation)
+            await self.registry.deregister(self.instance.service, self.instance.id, generation)
         except Exception as error:  # noqa: BLE001 - the process is exiting, and its lease will expire
-            logger.info("failed to deregister this instance from the registry: %s", error)
+            if str(error) != self.error:
+                logger.info("failed to deregister this instance from the registry: %s", error)
+            self.error = str(error)
+            return isinstance(error, RegistryPermissionError) or not isinstance(error, RegistryUnavailableError)
+        return True
 
     async def _sync_with_registry(self) -> None:
         generation = self.generation

@@ -174,14 +174,6 @@ async def test_instance_is_reported_as_draining_and_then_deregistered_on_shutdow
     assert await states() == []
 
 
-async def test_slow_registry_does_not_delay_the_shutdown(harness: Harness) -> None:
-    orders = await harness.start("orders")
-    harness.faults.latency("registry", 60)
-    started_at = harness.now
-    await orders.terminate()
-    assert harness.now - started_at < 1
-
-
 async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await checkout.api("POST /v1/self/drain")

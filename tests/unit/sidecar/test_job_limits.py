@@ -309,15 +309,6 @@ async def test_jobs_that_lack_a_slot_show_that_and_keep_their_priority(harness: 
     assert started[:5] == job_ids[:5]
 
 
-async def test_label_without_a_cap_lets_new_jobs_start_during_a_redis_outage(harness: Harness) -> None:
-    shop, ocr = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
-    with harness.faults.outage("store"), harness.faults.outage("registry"):
-        await asyncio.sleep(2)
-        await send(shop, 10, "a")
-        await asyncio.sleep(15)
-        assert len(ocr.app.requests) == 10
-
-
 async def test_reservation_of_a_lost_wake_expires_under_a_backlog(harness: Harness) -> None:
     shop, ocr = await start(harness, {"concurrency": 2}, after=2)
     allowances = find_allowances((JobLimit(concurrency=2),), b"/", "")

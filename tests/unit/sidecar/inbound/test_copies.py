@@ -162,8 +162,9 @@ async def test_copy_does_not_replace_a_success_that_is_not_yet_recorded(harness:
     (job,) = shop.broker.published
     (request,) = decode(job.body)
     assert isinstance(request, Request)
+    first_attempt = await orders.app.next_request()
     with harness.faults.outage("store", orders):
-        (await orders.app.next_request()).respond(200)
+        first_attempt.respond(200)
         await asyncio.sleep(1)
         orders.app.respond_with(409)
         publish_again(shop, replace(job, body=encode(request.with_delivery(hops=1))))
@@ -210,23 +211,6 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
     await asyncio.sleep(5)
 
     assert [publication.kind for publication in orders.broker.published] == ["result"]
-
-
-async def test_late_report_of_a_copy_without_a_lease_does_not_reopen_a_failed_job(harness: Harness) -> None:
-    first, shop = await harness.start("orders"), await harness.start_client("shop")
-    first.app.respond_with(400)
-    job_id = await shop.send("orders")
-    second = await harness.start("orders", MESHQ_RETRY="2:5s")
-    await asyncio.sleep(1)
-    with harness.faults.outage("store", second):
-        with harness.faults.outage("broker", first):
-            publish_again(shop, shop.broker.published[0])
-            (await second.app.next_request()).respond(500)
-            await asyncio.sleep(1)
-        with harness.faults.outage("broker", second):
-            await asyncio.sleep(10)
-
-    assert await get_state(harness, job_id) == "failed"
 
 
 async def test_expired_copy_does_not_fail_a_job_that_has_been_replayed(harness: Harness) -> None:

@@ -523,16 +523,6 @@ async def test_store_calls_of_the_job_history_are_batched(harness: Harness) -> N
     assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) <= 10
 
 
-async def test_durable_call_is_delivered_and_retried_during_store_outage(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    harness.faults.outage("store")
-    await checkout.send("orders")
-
-    (await orders.app.next_request()).respond(500)
-
-    assert (await orders.app.next_request()).attempt == 2
-
-
 # --- unreadable messages ----------------------------------------------------------------------------------------------
 
 

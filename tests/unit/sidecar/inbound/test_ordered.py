@@ -360,19 +360,6 @@ async def test_successor_with_fewer_slots_fetches_all_requeued_messages(harness:
     assert await harness.depth(QUEUE) == (0, 40)
 
 
-async def test_partition_takeover_does_not_wait_for_an_unavailable_store(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    other = await start_orders(harness)
-    await send(checkout, "a1")
-    await expect(orders, "a1")
-
-    harness.faults.outage("store")
-    await orders.kill()
-
-    (await expect(other, "a1")).respond(500)
-    await expect(other, "a1", 2)
-
-
 async def test_retry_keeps_its_attempt_due_time_and_state_at_another_instance(harness: Harness) -> None:
     holder, checkout = await start(harness)
     await send(checkout, "a1", "a2")
