@@ -25,10 +25,9 @@ from tests.fault.chaos.workload import CALLER_POD, Workload, build_settings
 from tests.fault.deployment import Deployment, deploy, list_dead_letters, wait_seconds
 from tests.fault.peer_faults import wait_for_peer_connection
 from tests.support.registries import put_policies
-from tests.support.servers import find
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
-from tests.support.servers.redis import RedisServer
+from tests.support.servers.redis_sets import SentinelDeployment, redis_sentinel
 
 DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 20)
 SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
@@ -45,9 +44,10 @@ pytestmark = [
 
 
 @pytest.fixture
-def persistent_redis() -> Iterator[RedisServer]:
-    with find.dedicated_redis({"appendonly": "yes"}) as server:
-        yield server
+def redis() -> Iterator[SentinelDeployment]:
+    """Three servers and three Sentinels, with the chart's detection time."""
+    with redis_sentinel(replica_count=2, down_after_ms=3000) as deployment:
+        yield deployment
 
 
 def wait_for_recovery(workload: Workload) -> None:
@@ -84,16 +84,16 @@ def collect_history(deployment: Deployment, workload: Workload, monkey: ChaosMon
 
 @pytest.mark.long
 def test_no_message_is_lost_under_random_overlapping_failures(
-    fault_cluster: Cluster, vhost: str, persistent_redis: RedisServer, tmp_path: Path
+    fault_cluster: Cluster, vhost: str, redis: SentinelDeployment, tmp_path: Path
 ) -> None:
     history_file = tmp_path / "history.pickle"
     print(f"chaos: SEED={SEED} SECONDS={DURATION_SECONDS:g}; the history will be in {history_file}")
     settings = build_settings("orders")
-    with deploy(fault_cluster.url(vhost), persistent_redis.url, tmp_path / "mesh", settings=settings) as deployment:
-        workload = Workload(deployment)
-        monkey = ChaosMonkey(workload, fault_cluster, persistent_redis, SEED)
+    with deploy(fault_cluster.url(vhost), redis.url, tmp_path / "mesh", settings=settings) as deployment:
+        workload = Workload(deployment, redis)
+        monkey = ChaosMonkey(workload, fault_cluster, redis, SEED)
         caller = workload.sidecars[CALLER_POD]
-        put_policies(persistent_redis.url, "default", Policy("shared", fast_path=False))
+        put_policies(redis.url, "default", Policy("shared", fast_path=False))
         wait_for_call_path(caller, "shared", fast_path=False)
         try:
             with (

@@ -12,19 +12,21 @@ from typing import Literal, NamedTuple
 
 Level = Literal["planned", "one fault", "worse"]
 
+FINAL_STATES = {"done", "failed", "cancelled"}
 POD_KILLS = {"pod-kill", "sidecar-kill", "app-kill"}
 POD_LOSSES = POD_KILLS | {"sidecar-freeze"}
 APP_FAULTS = {"app-error", "app-hang"}
 BROKER_LOSSES = {"broker-kill", "broker-freeze", "broker-cut", "broker-power-loss", "channel-kill"}
 BROKER_INTERRUPTIONS = BROKER_LOSSES | {"broker-drain", "majority-freeze", "slow-confirms"}
 """These can lose a confirm or an acknowledgement. An alarm cannot."""
-REDIS_OUTAGES = {"redis-stop", "redis-kill", "redis-power-loss"}
+REDIS_LOSSES = {"redis-kill", "redis-power-loss"}
+"""The primary and its Sentinel are lost. The loss of a replica must have no effect."""
 REDIS_DATA_LOSSES = {"redis-flush", "redis-replacement"}
-REDIS_FAULTS = REDIS_OUTAGES | REDIS_DATA_LOSSES | {"redis-full"}
+REDIS_FAULTS = REDIS_LOSSES | REDIS_DATA_LOSSES | {"redis-drain", "redis-replica-loss", "redis-outage", "redis-full"}
 
 
 class Fault(NamedTuple):
-    """An injected fault or planned event. A node's drain or loss has one for its pods, its broker node and Redis."""
+    """An injected fault or planned event. A node's drain or loss has one for its pods, its broker node and its Redis pod."""
 
     kind: str
     level: Level
@@ -52,6 +54,9 @@ class Sender(NamedTuple):
     body: bytes = b""
     concurrency: int | None = None
     """The shared limit for the jobs of this path."""
+    delay_seconds: int = 0
+    cancels: bool = False
+    """Whether it cancels each job as soon as that is accepted."""
 
     @property
     def is_ordered(self) -> bool:
@@ -60,6 +65,19 @@ class Sender(NamedTuple):
     @property
     def has_idempotency_key(self) -> bool:
         return "Idempotency-Key" in dict(self.headers)
+
+    @property
+    def needs_redis(self) -> bool:
+        return self.kind == "job" or self.is_ordered or self.has_idempotency_key
+
+
+class Cancellation(NamedTuple):
+    """A request to cancel a job, as its client saw it."""
+
+    sent_at: float
+    ended_at: float
+    status: int
+    """204 if the job is cancelled, 202 if it was running, 409 if it had finished, and 0 without a response."""
 
 
 class Request(NamedTuple):
@@ -75,6 +93,11 @@ class Request(NamedTuple):
     message_id: str = ""
     accepted_count: int = 0
     """The number of accepted jobs or events."""
+    cancellation: Cancellation | None = None
+
+    @property
+    def may_be_cancelled(self) -> bool:
+        return self.cancellation is not None and self.cancellation.status != 409
 
 
 class Attempt(NamedTuple):

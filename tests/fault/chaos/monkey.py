@@ -17,13 +17,13 @@ from tests.fault.chaos.workload import CANARY_POD, FAILING_POD, SHOP_POD, Worklo
 from tests.fault.deployment import wait_seconds
 from tests.fault.peer_faults import PEER_FAULTS, peer_fault, random_peer_faults
 from tests.support.servers.rabbitmq import Cluster, Node
-from tests.support.servers.redis import RedisServer
+from tests.support.servers.redis_sets import SentinelDeployment
 
 NODE_FAULTS = {
-    "node-drain": ("pod-drain", "redis-stop", "broker-drain"),
+    "node-drain": ("pod-drain", "redis-drain", "broker-drain"),
     "node-loss": ("pod-kill", "redis-power-loss", "broker-power-loss"),
 }
-"""A node has one pod of each receiving service, Redis and one broker node."""
+"""A node has one pod of each receiving service, the Redis primary with its Sentinel, and one broker node."""
 PLANNED_EVENTS = {"node-drain", "pod-drain", "broker-drain"}
 SINGLE_BROKER_FAULTS = ("broker-drain", "broker-kill", "broker-freeze", "broker-cut", "channel-kill")
 WORSE_BROKER_FAULTS = ("majority-freeze", "slow-confirms", "broker-alarm")
@@ -36,8 +36,9 @@ SINGLE_OTHER_FAULTS = (
     "app-error",
     "app-hang",
     "redis-kill",
+    "redis-replica-loss",
 )
-WORSE_OTHER_FAULTS = ("redis-flush", "redis-replacement", "redis-full")
+WORSE_OTHER_FAULTS = ("redis-outage", "redis-flush", "redis-replacement", "redis-full")
 
 SINGLE_FAULT_SECONDS = (35, 60)
 """Longer than meshq may take to detect a fault."""
@@ -49,7 +50,7 @@ BALLAST_BYTES = 40 * 2**20
 
 
 class ChaosMonkey:
-    def __init__(self, workload: Workload, cluster: Cluster, redis: RedisServer, seed: int) -> None:
+    def __init__(self, workload: Workload, cluster: Cluster, redis: SentinelDeployment, seed: int) -> None:
         self._workload = workload
         self._cluster = cluster
         self._redis = redis
@@ -214,22 +215,32 @@ class ChaosMonkey:
                 )
 
     def _inject_redis_fault(self, kind: str, undo: ExitStack) -> None:
-        undo.callback(self._redis.start)
+        """A lost or drained pod stays down until `undo` runs."""
+        redis = self._redis
+        server = redis.replica if kind == "redis-replica-loss" else redis.master
+        pod = (server.process, redis.get_sentinel(server).process)
+        undo.callback(redis.restore)
         match kind:
-            case "redis-stop":
-                self._redis.stop()
+            case "redis-drain":
+                redis.hand_over()
+                for process in pod:
+                    process.stop()
             case "redis-kill":
-                self._redis.kill()
-            case "redis-power-loss":
-                self._redis.pause()  # a lost machine closes no connection
-                undo.callback(self._redis.kill)
+                for process in pod:
+                    process.kill()
+            case "redis-power-loss" | "redis-replica-loss":
+                for process in pod:
+                    process.pause()  # a lost machine closes no connection
+                    undo.callback(process.kill)
+            case "redis-outage":
+                redis.kill_all()
             case "redis-flush":
                 self._workload.collect_results(then_flush=True)
             case "redis-replacement":
                 self._workload.collect_results(then_flush=True)
-                self._redis.kill()
+                redis.kill_all()
             case "redis-full":
-                client = undo.enter_context(Redis.from_url(self._redis.url, socket_timeout=60))
+                client = undo.enter_context(Redis.from_url(server.url, socket_timeout=60))
                 client.config_set("maxmemory", REDIS_MEMORY_BYTES)  # less to fill
                 keys = [f"ballast:{number}" for number in range(REDIS_MEMORY_BYTES // BALLAST_BYTES + 1)]
                 undo.callback(client.delete, *keys)

@@ -17,6 +17,8 @@ def report_violations(history: History) -> dict[str, int]:
         print(f"chaos: fault: {fault.since:.1f} to {fault.until:.1f}: {fault.kind} ({fault.level})", *fault.pods)
     for kind in ("job", "event"):
         print(f"chaos: {sum(request.accepted_count for request in history.list_requests(kind))} {kind}s accepted")
+    statuses = Counter(request.cancellation.status for request in history.requests if request.cancellation)
+    print(f"chaos: cancellations by status: {dict(statuses)}")
     outcomes = defaultdict[str, Counter[str]](Counter)
     for call in history.list_requests("call"):
         outcomes[call.sender.name][call.error or "succeeded"] += 1

@@ -1,7 +1,7 @@
 """The services and the load of the chaos test.
 
-- `orders` receives calls, events, and plain, ordered, limited and child jobs. It has a traffic split: the stable release
-  has two healthy instances and one that always returns 500, and the canary has one instance.
+- `orders` receives calls, events, and plain, ordered, limited, child and cancelled jobs. It has a traffic split: the
+  stable release has two healthy instances and one that always returns 500, and the canary has one instance.
 - `reports` runs jobs of 45 s.
 - `shared`, `fast` and `peers` receive the same calls, through the shared queue, the fast path and peer connections.
 """
@@ -20,19 +20,22 @@ from redis import Redis
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, Subset
-from tests.fault.chaos.history import Attempt, Request, Sender
+from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender
 from tests.fault.deployment import Deployment
 from tests.support.processes.pods import SidecarProcess, http_request
 from tests.support.registries import put_policies
 from tests.support.servers.processes import LOOPBACK
+from tests.support.servers.redis_sets import SentinelDeployment
 
 APP_TIMEOUT_SECONDS = {"orders": 5, "shared": 5, "fast": 5, "peers": 5, "reports": 60}
 DRAIN_TIMEOUT_SECONDS = 25
 """The default, so a drain interrupts some of the long jobs."""
 RETRY_DELAYS_SECONDS = (1, 5, 30, 30)
 """The default five attempts. Only the last delay is shorter, so that a run need not wait two minutes for it."""
-CLIENT_TIMEOUT_SECONDS = 130
+CLIENT_TIMEOUT_SECONDS = 60
 """Longer than any call's deadline."""
+CANCELLED_JOB_DELAY_SECONDS = 15
+"""Longer than a failover, so that a job runs if the failover loses its cancellation."""
 CALL_SERVICES = ("shared", "fast", "peers")
 STABLE = Subset(Version(1, 0, 0), labels=(), weight=90)
 CANARY = Subset(Version(1, 0, 1), labels=(), weight=10)
@@ -57,9 +60,9 @@ def build_settings(service: str) -> dict[str, str]:
 class Workload:
     """Starts the pods, sends the load, and records what the clients and apps observe."""
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, redis: SentinelDeployment) -> None:
         mesh = deployment.mesh
-        self._redis_url = mesh.registry_url
+        self._redis = redis
         self.requests: list[Request] = []
         self.job_states: dict[str, str] = {}
 
@@ -95,7 +98,13 @@ class Workload:
         stopped = threading.Event()
 
         def send(sender: Sender) -> None:
-            self.requests.append(_send_request(sender, self.sidecars[sender.pod]))
+            sidecar = self.sidecars[sender.pod]
+            request = _send_request(sender, sidecar)
+            if sender.cancels and request.accepted_count:
+                request = request._replace(cancellation=_cancel_job(request.message_id, sidecar))
+                if request.cancellation.status == 204:
+                    self.job_states[request.message_id] = "cancelled"
+            self.requests.append(request)
 
         def run(sender: Sender) -> None:
             futures = []
@@ -136,7 +145,7 @@ class Workload:
         `then_flush` deletes Redis's data in the same transaction, so that this loss hides no job that was stuck.
         """
         message_ids = self._list_unfinished_jobs()
-        with Redis.from_url(self._redis_url, decode_responses=True) as client:
+        with Redis.from_url(self._redis.master.url, decode_responses=True) as client:
             any_key = next(client.scan_iter("*:req:{shop}:*", count=1000), "")
             prefix = any_key.rpartition(":")[0]
             pipeline = client.pipeline(transaction=then_flush)
@@ -155,7 +164,7 @@ class Workload:
 
     def _list_unfinished_jobs(self) -> list[str]:
         jobs = [request for request in self.requests if request.sender.kind == "job" and request.accepted_count]
-        return [job.message_id for job in jobs if self.job_states.get(job.message_id) not in ("done", "failed")]
+        return [job.message_id for job in jobs if self.job_states.get(job.message_id) not in FINAL_STATES]
 
 
 def _list_senders(sidecar_ports: Mapping[int, int]) -> Sequence[Sender]:
@@ -177,7 +186,8 @@ def _list_senders(sidecar_ports: Mapping[int, int]) -> Sequence[Sender]:
     call = job._replace(kind="call", pod=CALLER_POD, headers=(("Meshq-Timeout", "30s"),))
     limited = job._replace(path=orders + WORK_LIMIT.path, interval=2, concurrency=WORK_LIMIT.concurrency)
     parent = job._replace(path=orders + PARENT_LIMIT.path, interval=2, concurrency=PARENT_LIMIT.concurrency)
-    key_headers = (("Meshq-Timeout", "120s"), ("Idempotency-Key", "{id}"))  # the deadline outlasts any Redis outage
+    key_headers = (*call.headers, ("Idempotency-Key", "{id}"))
+    cancelled = job._replace(name="cancelled job", interval=1, cancels=True)
     senders = [
         job,
         job._replace(name="versioned job", path=f"{orders}@1/work"),
@@ -187,6 +197,8 @@ def _list_senders(sidecar_ports: Mapping[int, int]) -> Sequence[Sender]:
         limited._replace(name="limited job"),
         limited._replace(name="competing limited job"),
         parent._replace(name="parent job", body=json.dumps(child_urls).encode()),
+        cancelled,
+        cancelled._replace(name="cancelled delayed job", interval=0.5, delay_seconds=CANCELLED_JOB_DELAY_SECONDS),
         event,
         event._replace(
             name="ordered event", path="/v1/publish/payments.booked", interval=0.5, headers=(("Meshq-Key", "account"),)
@@ -215,6 +227,8 @@ def _send_request(sender: Sender, sidecar: SidecarProcess) -> Request:
     path = sender.path.format(id=request_id)
     headers = {name: value.format(id=request_id) for name, value in sender.headers}
     headers["X-Id"] = request_id
+    if sender.delay_seconds:
+        headers["Meshq-Delay"] = f"{sender.delay_seconds}s"
     sent_at = time.monotonic()
     try:
         response = http_request(sidecar.port, path, sender.method, headers, sender.body, timeout=CLIENT_TIMEOUT_SECONDS)
@@ -234,3 +248,14 @@ def _send_request(sender: Sender, sidecar: SidecarProcess) -> Request:
     if request.accepted_count < len(json.loads(sender.body)):
         return request._replace(error="partly-rejected", detail=response.body.decode())
     return request
+
+
+def _cancel_job(job_id: str, sidecar: SidecarProcess) -> Cancellation:
+    sent_at = time.monotonic()
+    try:
+        response = http_request(
+            sidecar.port, f"/v1/jobs/{job_id}", "DELETE", {"Meshq-Api": "1"}, timeout=CLIENT_TIMEOUT_SECONDS
+        )
+    except (OSError, http.client.HTTPException):
+        return Cancellation(sent_at, time.monotonic(), status=0)
+    return Cancellation(sent_at, time.monotonic(), response.status)

@@ -215,6 +215,10 @@ class SentinelDeployment:
         with self.get_sentinel(self.replica).client() as client:
             client.execute_command("SENTINEL", "FAILOVER", MASTER)
 
+    def kill_all(self) -> None:
+        for node in (*self.sentinels, *self.servers):
+            node.kill()
+
     def get_sentinel(self, server: RedisNode) -> RedisNode:
         """Return the Sentinel that would be in the same pod as a server."""
         return self.sentinels[self.servers.index(server)]
