@@ -309,7 +309,7 @@ async def test_known_primary_stays_in_use_while_no_sentinel_responds(fault_senti
         await registry.snapshot()
         for sentinel in fault_sentinel.sentinels:
             sentinel.kill()
-        await asyncio.sleep(2 * POLL_INTERVAL_SECONDS)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS + 1)
         with fault_sentinel.servers[0].client() as client:
             client.execute_command("CLIENT", "KILL", "TYPE", "normal")
 

@@ -3,8 +3,8 @@
 Redis replicates asynchronously, and a replaced primary continues to accept writes until it learns of its successor. So a
 reply counts only once a replica has the data, and every round trip goes to the primary that the Sentinels last reported.
 
-A process polls each Sentinel at a fixed interval over one connection. A failover therefore adds no load to the Sentinels,
-and no call waits for them after the first.
+A process polls each Sentinel over one connection, so a failover costs the Sentinels no TLS handshakes, and only the first
+call waits for them.
 """
 
 import asyncio
@@ -29,9 +29,11 @@ from meshq.registry.redis.connection import (
 from meshq.registry.redis.errors import REDIS_ERRORS, PrimaryNotFoundError, SentinelLoginError, is_generic_error
 from meshq.registry.redis.records import pairs_to_dict
 from meshq.registry.redis.url import Address, RedisUrl
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
-POLL_INTERVAL_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 5.0
+MIN_POLL_INTERVAL_SECONDS = 1.0
+"""The interval while round trips to the primary fail."""
 SENTINEL_TIMEOUT_SECONDS = 5.0
 """Timeout of one query. It is long, because a new TLS handshake would only add to the load of a slow Sentinel."""
 SLOW_SENTINEL_WAIT_SECONDS = 0.1
@@ -105,6 +107,12 @@ class SentinelClient:
         """
         return await self._get_poller().get_primary()
 
+    def poll_soon(self) -> None:
+        """Shorten the wait for the next poll, because the primary may have been replaced."""
+        if self._poller is not None:
+            for sentinel in self._poller.sentinels:
+                sentinel.poll_requested.set()
+
     async def list_servers(self) -> list[Address]:
         """Return the primary, and then every other server that a Sentinel knows, including those that are down.
 
@@ -130,6 +138,7 @@ class _Sentinel:
 
     def __init__(self, address: Address, url: RedisUrl, tls: TlsContextFactory | None) -> None:
         self._name = url.master
+        self.poll_requested = asyncio.Event()
         logins = [replace(url, user=url.sentinel_user, password=url.sentinel_password, db=0)]
         if url.password and not url.sentinel_password:
             logins.append(replace(url, db=0))
@@ -215,6 +224,7 @@ class _Poller:
 
     async def _poll(self, sentinel: _Sentinel) -> None:
         while True:
+            sentinel.poll_requested.clear()
             try:
                 self._replies[sentinel] = await sentinel.fetch_primary()
             except REDIS_ERRORS as error:
@@ -226,7 +236,9 @@ class _Poller:
             elif primaries and not self._has_first_replies.is_set():
                 await asyncio.sleep(SLOW_SENTINEL_WAIT_SECONDS)
                 self._has_first_replies.set()
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
+            if self._primary is not None and self._primary.is_up:
+                await wait_for_event(sentinel.poll_requested, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS)
 
 
 def _rank_primary(primary: Primary) -> tuple[int, bool, int]:
@@ -257,6 +269,13 @@ class PrimaryConnection(ServerConnection):
         sentinels.add_user()
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        try:
+            return await self._execute_and_wait(commands)
+        except BaseException:  # including the cancellation by a timeout
+            self._sentinels.poll_soon()
+            raise
+
+    async def _execute_and_wait(self, commands: Sequence[RedisCommand]) -> list[Any]:
         primary = await self._sentinels.get_primary()
         if primary.replica_count < MIN_REPLICAS_FOR_WAIT:
             return await super().execute(commands)
