@@ -104,7 +104,7 @@ def test_no_message_is_lost_when_whole_pods_are_killed(deployment: Deployment) -
 
 
 def test_no_message_is_lost_during_redis_outage(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> None:
-    """New messages do not wait for Redis. It restarts empty, and results from the outage are still stored."""
+    """Submissions and events do not wait for Redis. It restarts empty, and the jobs from the outage then run."""
     with deploy(broker_url, fault_redis.url, tmp_path / "mesh") as deployment:
         with deployment.load() as history:
             fault_redis.kill()

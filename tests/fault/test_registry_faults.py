@@ -70,7 +70,7 @@ def test_sidecars_work_through_a_redis_outage_and_register_again(
     assert shop.instances("orders")[0]["pause"]["reason"] == "during the outage"
     shop.wait(
         lambda: http_request(shop.port, accepted.headers["Location"]).status == 201,
-        "the result, which waited for Redis",
+        "the job, which waited for Redis",
     )
 
 

@@ -54,8 +54,7 @@ def lose_data_permanently(harness: Harness) -> None:
 
 async def outage_of_both_servers(workload: Workload) -> None:
     workload.faults.outage("registry")
-    workload.faults.outage("store")
-    with workload.faults.outage("broker"):
+    with workload.faults.outage("store"), workload.faults.outage("broker"):
         await asyncio.sleep(RECOVERY_SECONDS)
 
 

@@ -291,16 +291,13 @@ async def test_history_catches_up_after_a_store_outage_and_reports_the_updates_t
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jobs, "MAX_UNWRITTEN_UPDATES", 2)
-    ocr, front = await start_pods(harness)
-    ocr.app.respond_with(200)
-    with harness.faults.outage("store", ocr), harness.faults.outage("store", front), harness.faults.outage("registry"):
-        await asyncio.sleep(1)
-        ids = [await front.send("ocr") for _ in range(3)]
+    _, front = await start_pods(harness)
+    with harness.faults.outage("store"):
+        ids = [await front.send("ocr", headers={"Meshq-Delay": "1h"}) for _ in range(3)]
         await asyncio.sleep(5)
-        assert len(ocr.app.requests) == 3
 
     listing = await list_jobs(harness)
-    assert {job.id: job.record.state for job in listing.jobs} == dict.fromkeys(ids[:2], "succeeded")
+    assert {job.id: job.record.state for job in listing.jobs} == dict.fromkeys(ids[:2], "scheduled")
     assert listing.gaps != HistoryGaps()
 
 
