@@ -202,7 +202,7 @@ bench.overload := build/bench/.installed need-bench-servers need-nginx
 bench.streams := build/bench/.installed need-bench-servers
 bench.batching := $(test-packages) .venv/search
 bench.scaling := $(all-packages)
-$(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-bench-servers))
+$(foreach suite,control failover idle jobs registry replication,$(eval bench.$(suite) := need-bench-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help

@@ -102,9 +102,11 @@ def connect(network: Network) -> RedisRegistry:
 class Pod:
     """The parts of a sidecar that use the registry."""
 
-    def __init__(self, network: Network, number: int, service: str, callees: list[str], state: InstanceState) -> None:
+    def __init__(
+        self, registry: RedisRegistry, number: int, service: str, callees: list[str], state: InstanceState
+    ) -> None:
         self.id = f"pod-6d4cf56db6-{number:05d}"
-        self._registry = connect(network)
+        self._registry = registry
         self._tasks = BackgroundTasks()
         address = f"10.0.{number // 256}.{number % 256}"
         instance = Instance(
@@ -169,7 +171,7 @@ class Fleet:
             self._add_pod(self.services[number % len(self.services)], InstanceState.READY)
 
     def _add_pod(self, service: str, state: InstanceState) -> Pod:
-        pod = Pod(self._network, next(self._numbers), service, self._callees[service], state)
+        pod = Pod(connect(self._network), next(self._numbers), service, self._callees[service], state)
         self._pods[service].append(pod)
         return pod
 

@@ -24,19 +24,33 @@ SLOTS = 16384
 class RedisNode:
     """One server on loopback."""
 
-    def __init__(self, host: RedisHost, port: int, options: dict[str, str], *, sentinel: bool = False) -> None:
+    def __init__(
+        self,
+        host: RedisHost,
+        port: int,
+        options: dict[str, str],
+        *,
+        sentinel: bool = False,
+        authority: trustme.CA | None = None,
+    ) -> None:
+        """With `authority`, the server accepts only TLS, with a certificate from it."""
         self.port = port
+        self.uses_tls = authority is not None
         self._password = options.get("requirepass")
-        config = build_config(options, sentinel=sentinel)
-        self.process = host.process(port, config, {}, ["--sentinel"] if sentinel else [])
+        files = {} if authority is None else _issue_server_files(authority)
+        if self.uses_tls:
+            options = options | {"port": "0", "tls-port": str(port), "tls-auth-clients": "no", "tls-replication": "yes"}
+        config = build_config(options | {name: name for name in files}, sentinel=sentinel)
+        self.process = host.process(port, config, files, ["--sentinel"] if sentinel else [])
 
     @property
     def url(self) -> str:
         password = f":{self._password}@" if self._password else ""
-        return f"redis://{password}{LOOPBACK}:{self.port}"
+        return f"{'rediss' if self.uses_tls else 'redis'}://{password}{LOOPBACK}:{self.port}"
 
     def client(self) -> Any:
-        return redis.Redis(host=LOOPBACK, port=self.port, password=self._password, protocol=2, socket_timeout=5)
+        tls_options = {"ssl_cert_reqs": "none", "ssl_check_hostname": False} if self.uses_tls else {}
+        return redis.Redis.from_url(self.url, protocol=2, socket_timeout=5, **tls_options)
 
     def start(self) -> None:
         self.process.start()
@@ -56,6 +70,16 @@ class RedisNode:
     def count_clients(self, last_command: str) -> int:
         with self.client() as client:
             return sum(each["cmd"] == last_command for each in client.client_list())
+
+
+def _issue_server_files(authority: trustme.CA, not_after: datetime | None = None) -> dict[str, bytes]:
+    """Return the contents of a server's TLS files, by the redis.conf option that names each."""
+    certificate = authority.issue_cert(LOOPBACK, not_after=not_after)
+    return {
+        "tls-cert-file": certificate.cert_chain_pems[0].bytes(),
+        "tls-key-file": certificate.private_key_pem.bytes(),
+        "tls-ca-cert-file": authority.cert_pem.bytes(),
+    }
 
 
 @contextmanager
@@ -155,7 +179,8 @@ class SentinelDeployment:
         self.servers = servers
         self.sentinels = sentinels
         hosts = ",".join(f"{LOOPBACK}:{node.port}" for node in sentinels)
-        self.url = f"redis+sentinel://:{PASSWORD}@{hosts}/{MASTER}?sentinel_password={SENTINEL_PASSWORD}"
+        scheme = "rediss" if servers[0].uses_tls else "redis"
+        self.url = f"{scheme}+sentinel://:{PASSWORD}@{hosts}/{MASTER}?sentinel_password={SENTINEL_PASSWORD}"
 
     @property
     def master(self) -> RedisNode:
@@ -259,7 +284,9 @@ class SentinelDeployment:
 
 
 @contextmanager
-def redis_sentinel(replica_count: int = 1, down_after_ms: int = 1000) -> Iterator[SentinelDeployment]:
+def redis_sentinel(
+    replica_count: int = 1, down_after_ms: int = 1000, authority: trustme.CA | None = None
+) -> Iterator[SentinelDeployment]:
     """Run a primary, its replicas and three Sentinels. With two replicas, meshq waits for one in every round trip."""
     master_port = free_port()
     replica_ports = [free_port() for _ in range(replica_count)]
@@ -269,8 +296,8 @@ def redis_sentinel(replica_count: int = 1, down_after_ms: int = 1000) -> Iterato
         options = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
         options |= {"repl-diskless-sync-delay": "0", "repl-timeout": "5", "repl-ping-replica-period": "2"}
         replica_options = options | {"replicaof": f"{LOOPBACK} {master_port}"}
-        servers = [RedisNode(host, master_port, options)]
-        servers += [RedisNode(host, port, replica_options) for port in replica_ports]
+        servers = [RedisNode(host, master_port, options, authority=authority)]
+        servers += [RedisNode(host, port, replica_options, authority=authority) for port in replica_ports]
         sentinel_options = {
             "requirepass": SENTINEL_PASSWORD,
             "sentinel monitor": f"{MASTER} {LOOPBACK} {master_port} 2",
@@ -279,7 +306,9 @@ def redis_sentinel(replica_count: int = 1, down_after_ms: int = 1000) -> Iterato
             "sentinel down-after-milliseconds": f"{MASTER} {down_after_ms}",
             "sentinel failover-timeout": f"{MASTER} 5000",
         }
-        sentinels = [RedisNode(host, port, sentinel_options, sentinel=True) for port in sentinel_ports]
+        sentinels = [
+            RedisNode(host, port, sentinel_options, sentinel=True, authority=authority) for port in sentinel_ports
+        ]
         deployment = SentinelDeployment(servers, sentinels, host, spare_port)
         deployment.restore()
         yield deployment
@@ -306,15 +335,11 @@ class TlsRedis:
     def _start(self) -> None:
         authority = trustme.CA()
         expiry = datetime.now(UTC) + timedelta(days=1)
-        server, client = (authority.issue_cert(name, not_after=expiry) for name in (LOOPBACK, "client"))
+        client = authority.issue_cert("client", not_after=expiry)
         authority.cert_pem.write_to_path(self.ca)
         client.cert_chain_pems[0].write_to_path(self.cert)
         client.private_key_pem.write_to_path(self.key)
-        files = {
-            "tls-cert-file": server.cert_chain_pems[0].bytes(),
-            "tls-key-file": server.private_key_pem.bytes(),
-            "tls-ca-cert-file": authority.cert_pem.bytes(),
-        }
+        files = _issue_server_files(authority, not_after=expiry)
         options = {"port": "0", "tls-port": str(self._port), "appendonly": "no"} | {name: name for name in files}
         self._process = self._host.process(self._port, build_config(options), files)
         self._process.start()

@@ -1,0 +1,169 @@
+"""`make bench SUITE=failover`: measure how soon many TLS clients use a new Redis primary, and what that costs.
+
+Three servers and three Sentinels run with the chart's timing. Every client has the sidecar's real Redis connections: it
+sends heartbeats, watches the registry, and writes to the store once a second. The primary and its Sentinel then freeze,
+as on a machine that loses power. The clients share this machine's processors with the servers.
+"""
+
+import argparse
+import asyncio
+import gc
+import logging
+import multiprocessing
+import os
+import random
+import resource
+import ssl
+import statistics
+import time
+from concurrent.futures import ProcessPoolExecutor
+from queue import Queue
+
+import trustme
+import uvloop
+
+from benchmarks.registry import Pod
+from meshq.core.registry.instances import InstanceState
+from meshq.interfaces import StoreUnavailableError
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.remote import RemoteRedis
+from meshq.registry.redis.store import RedisStore
+from meshq.runtime.tasks import BackgroundTasks
+from tests.fault.deployment import wait_seconds
+from tests.support.servers.redis_sets import MASTER, RedisNode, SentinelDeployment, redis_sentinel
+
+PODS_PER_SERVICE = 5
+QUIET_SECONDS = 20
+FAULT_SECONDS = 40
+SAMPLE_SECONDS = 0.25
+
+
+class Client:
+    """One process's connections to Redis."""
+
+    def __init__(self, url: str, tls: ssl.SSLContext, number: int) -> None:
+        endpoint = RemoteRedis(url, tls=lambda: tls)
+        service = f"service-{number // PODS_PER_SERVICE}"
+        self._pod = Pod(RedisRegistry(endpoint, "bench"), number, service, [service], InstanceState.READY)
+        self._store = RedisStore(endpoint, "bench")
+        self._has_write_failed = False
+        self._tasks = BackgroundTasks()
+
+    async def start(self) -> None:
+        await self._pod.register()
+        await self._pod.watch()
+        self._tasks.start(self._write(), "write to the store")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._pod.close()
+        await self._store.close()
+
+    @property
+    def lacks_redis(self) -> bool:
+        return self._has_write_failed or bool(self._pod.registration.error) or self._pod.watcher.snapshot.stale
+
+    async def _write(self) -> None:
+        while True:
+            await asyncio.sleep(random.uniform(0.5, 1.5))
+            try:
+                await self._store.acquire_lease(self._pod.id, "owner", 60)
+                self._has_write_failed = False
+            except StoreUnavailableError:
+                self._has_write_failed = True
+
+
+async def run_clients(url: str, ca: str, numbers: range, started: Queue[None], stop: Queue[None]) -> list[float]:
+    """Return the monotonic time at which each client last lacked Redis."""
+    tls = ssl.create_default_context(cadata=ca)
+    clients = [Client(url, tls, number) for number in numbers]
+    for client in clients:
+        await client.start()
+    gc.freeze()
+    gc.disable()  # a collection would stall all clients together
+    started.put(None)
+    last_failures = [0.0] * len(clients)
+    while stop.empty():
+        await asyncio.sleep(SAMPLE_SECONDS)
+        now = time.monotonic()
+        last_failures = [now if client.lacks_redis else at for client, at in zip(clients, last_failures, strict=True)]
+    for client in clients:
+        await client.close()
+    return last_failures
+
+
+def run_worker(url: str, ca: str, numbers: range, started: Queue[None], stop: Queue[None]) -> list[float]:
+    logging.disable(logging.WARNING)  # every client logs the outage
+    return uvloop.run(run_clients(url, ca, numbers, started, stop))
+
+
+def read_usage(node: RedisNode) -> tuple[float, int]:
+    """Return a server's CPU time in seconds, and the number of connections that it has accepted."""
+    with node.client() as client:
+        info = client.info()
+    return info["used_cpu_user"] + info["used_cpu_sys"], info["total_connections_received"]
+
+
+def measure_phase(name: str, seconds: float, nodes: dict[str, RedisNode]) -> None:
+    usage_before = {role: read_usage(node) for role, node in nodes.items()}
+    wait_seconds(seconds)
+    for role, node in nodes.items():
+        cpu_before, connections_before = usage_before[role]
+        cpu_after, connections_after = read_usage(node)
+        print(f"| {name} | {role} | {cpu_after - cpu_before:.2f} | {connections_after - connections_before:,} |")
+
+
+def fail_over(redis: SentinelDeployment) -> float:
+    """Freeze the primary's pod, print the others' load, and return the monotonic time of the fault."""
+    primary = redis.master
+    nodes = {f"Server {number}": server for number, server in enumerate(redis.replicas, start=1)}
+    nodes |= {f"Sentinel {number}": redis.get_sentinel(server) for number, server in enumerate(redis.replicas, start=1)}
+    print("| Phase | Process | CPU, s | New connections |\n|---|---|--:|--:|")
+    measure_phase(f"{QUIET_SECONDS} quiet seconds", QUIET_SECONDS, nodes)
+    primary.process.pause()
+    redis.get_sentinel(primary).process.pause()
+    failed_at = time.monotonic()
+    measure_phase(f"{FAULT_SECONDS} s from the fault", FAULT_SECONDS, nodes)
+    with nodes["Sentinel 1"].client() as client:
+        epoch = client.sentinel_master(MASTER)["config-epoch"]
+        memory = client.info().get("used_memory_rss")
+    print(f"\nElections: {epoch}" + (f". A Sentinel's memory: {memory / 2**20:.0f} MiB" if memory else ""))
+    return failed_at
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.failover", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--clients", type=int, default=1000)
+    client_count = parser.parse_args().clients
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # the servers inherit it
+    worker_count = os.cpu_count() or 1
+    authority = trustme.CA()
+    ca = authority.cert_pem.bytes().decode()
+    context = multiprocessing.get_context("spawn")
+    with (
+        redis_sentinel(replica_count=2, down_after_ms=3000, authority=authority) as redis,
+        context.Manager() as manager,
+        ProcessPoolExecutor(worker_count, context) as workers,
+    ):
+        started = manager.Queue()
+        stop = manager.Queue()
+        shares = [range(first, client_count, worker_count) for first in range(worker_count)]
+        results = [workers.submit(run_worker, redis.url, ca, numbers, started, stop) for numbers in shares]
+        try:
+            for _ in shares:
+                started.get(timeout=300)
+            failed_at = fail_over(redis)
+        finally:
+            stop.put(None)
+        seconds = [at - failed_at for result in results for at in result.result()]
+    print(
+        f"{client_count:,} clients used the new primary after {min(seconds):.1f} to {max(seconds):.1f} s "
+        f"(median {statistics.median(seconds):.1f} s)"
+    )
+
+
+if __name__ == "__main__":
+    main()
