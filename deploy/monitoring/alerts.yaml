@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is using a stale registry snapshot"
-          description: "The sidecar misses changes to instances and routes. Messages with an idempotency key, job results and stream replays wait for Redis. `meshq check` diagnoses Redis."
+          description: "The sidecar misses changes to instances and routes. Jobs, messages with an idempotency key and stream replays wait for Redis. `meshq check` diagnoses Redis."
           runbook_url: docs/operate/runbook.md#meshqregistryunavailable
       - alert: MeshqSpoolGrowing
         expr: deriv(meshq_spool_messages[10m]) > 0 and meshq_spool_messages > 1000

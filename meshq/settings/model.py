@@ -293,8 +293,8 @@ class Settings:
     spool_limit: int = 256 * 2**20
     """The maximum size of the spool on disk."""
     drain_timeout: float = 25.0
-    """How long the sidecar waits for in-flight requests after SIGTERM. Set it a few seconds below the pod's
-    `terminationGracePeriodSeconds`.
+    """How long the sidecar waits after SIGTERM for in-flight requests, and for Redis to accept its last writes. Set it a
+    few seconds below the pod's `terminationGracePeriodSeconds`.
     """
     api_token: str = ""
     """The token that requests to the sidecar's port and to the control API must send in `Meshq-Token`. It is never
