@@ -15,7 +15,7 @@ from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState,
 from meshq.interfaces import KeyState, RegistryPermissionError, RegistryUnavailableError, StoreUnavailableError
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.remote import RemoteRedis
-from meshq.registry.redis.sentinel import POLL_INTERVAL_SECONDS
+from meshq.registry.redis.sentinel import REPORT_TTL_SECONDS
 from meshq.registry.redis.store import RedisStore
 from tests.fault.proxy import proxies
 from tests.support.servers.processes import LOOPBACK, wait_for
@@ -284,6 +284,31 @@ async def test_clients_leave_a_replaced_primary_that_still_accepts_writes(replic
         assert client.keys("*after*")
 
 
+@pytest.mark.long
+async def test_primary_that_resumes_during_its_failover_confirms_no_write() -> None:
+    """The replica that was not promoted still follows the old primary for a moment, and acknowledges its writes."""
+    with redis_sentinel(replica_count=2, down_after_ms=3000) as deployment:
+        old_primary = deployment.master
+        replicas = deployment.replicas
+        accepted = []
+        async with open_store(deployment.url) as store:
+            await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+            old_primary.process.pause()
+            await asyncio.to_thread(
+                wait_for, lambda: any(map(deployment.is_master, replicas)), 60, "a promotion", poll=0.01
+            )
+            old_primary.process.resume()
+            for number in range(20):
+                name = f"lease-{number}"
+                await retry_until_available(partial(store.acquire_lease, name, "me", 600))
+                accepted.append(name)
+        await asyncio.to_thread(deployment.wait_failed_over, old_primary)
+
+        async with open_store(deployment.url) as store:
+            for name in accepted:
+                assert not await retry_until_available(partial(store.acquire_lease, name, "you", 600))
+
+
 def count_replicas(server: RedisNode) -> int:
     with server.client() as client:
         return int(client.info("replication")["connected_slaves"])
@@ -309,7 +334,7 @@ async def test_known_primary_stays_in_use_while_no_sentinel_responds(fault_senti
         await registry.snapshot()
         for sentinel in fault_sentinel.sentinels:
             sentinel.kill()
-        await asyncio.sleep(POLL_INTERVAL_SECONDS + 1)
+        await asyncio.sleep(REPORT_TTL_SECONDS)
         with fault_sentinel.servers[0].client() as client:
             client.execute_command("CLIENT", "KILL", "TYPE", "normal")
 

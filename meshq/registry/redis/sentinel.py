@@ -1,13 +1,15 @@
 """Connections to a Redis primary that Sentinel manages.
 
 Redis replicates asynchronously, and a replaced primary continues to accept writes until it learns of its successor. So a
-reply counts only once a replica has the data, and every round trip goes to the primary that the Sentinels last reported.
+reply counts only if a replica has the data, and the Sentinels are not replacing the server that has sent it.
+docs/internals/registry.md#failover explains why both are needed.
 
-A process polls each Sentinel over one connection, so a failover costs the Sentinels no TLS handshakes, and only the first
-call waits for them.
+A process keeps one connection to each Sentinel, and queries them about once a second at most. A failover therefore costs
+the Sentinels no TLS handshakes, and little additional load.
 """
 
 import asyncio
+import math
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
@@ -29,11 +31,10 @@ from meshq.registry.redis.connection import (
 from meshq.registry.redis.errors import REDIS_ERRORS, PrimaryNotFoundError, SentinelLoginError, is_generic_error
 from meshq.registry.redis.records import pairs_to_dict
 from meshq.registry.redis.url import Address, RedisUrl
-from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks
 
-POLL_INTERVAL_SECONDS = 5.0
-MIN_POLL_INTERVAL_SECONDS = 1.0
-"""The interval while round trips to the primary fail."""
+REPORT_TTL_SECONDS = 1.0
+"""How long the Sentinels' reports stay valid. It must be shorter than their `down-after-milliseconds`."""
 SENTINEL_TIMEOUT_SECONDS = 5.0
 """Timeout of one query. It is long, because a new TLS handshake would only add to the load of a slow Sentinel."""
 SLOW_SENTINEL_WAIT_SECONDS = 0.1
@@ -41,8 +42,8 @@ SLOW_SENTINEL_WAIT_SECONDS = 0.1
 MIN_REPLICAS_FOR_WAIT = 2
 """With fewer replicas, waiting for one would let the loss of a single server stop the mesh."""
 
-_DOWN_FLAGS = frozenset({b"s_down", b"o_down", b"failover_in_progress"})
-"""During a failover, its leader already reports the new epoch, but still with the old address."""
+_FAILOVER_FLAGS = frozenset({b"o_down", b"failover_in_progress"})
+_FAILOVER_MESSAGE = "the Sentinels are replacing the primary"
 _WAIT_FOR_REPLICA = (
     # WAIT covers only what precedes the connection's last replicated command. A read, or a retry that changes nothing,
     # has none, but can return data that no replica has yet. PUBLISH is replicated, and works when Redis is full.
@@ -58,7 +59,7 @@ class Primary(NamedTuple):
     epoch: int
     """The version of the Sentinels' configuration, which every failover increases."""
     is_up: bool
-    """False if the Sentinel cannot reach this server, or is replacing it."""
+    """False if the Sentinels agree that this server is down, or one of them is replacing it."""
     replica_count: int
     """Includes the replicas that are down."""
 
@@ -66,7 +67,7 @@ class Primary(NamedTuple):
 class SentinelClient:
     """Follows the primary for all connections of a process.
 
-    It polls the Sentinels while it has a user: an open `PrimaryConnection`, or an `async with` block.
+    Its connections stay open while it has a user: an open `PrimaryConnection`, or an `async with` block.
 
     Args:
         url: A `redis+sentinel` URL.
@@ -77,7 +78,7 @@ class SentinelClient:
         self._url = url
         self._get_tls_context = tls
         self._user_count = 0
-        self._poller: _Poller | None = None
+        self._session: _Session | None = None
 
     async def __aenter__(self) -> Self:
         self.add_user()
@@ -91,10 +92,10 @@ class SentinelClient:
 
     async def remove_user(self) -> None:
         self._user_count -= 1
-        poller = self._poller
-        if self._user_count == 0 and poller is not None:
-            self._poller = None
-            await poller.close()
+        session = self._session
+        if self._user_count == 0 and session is not None:
+            self._session = None
+            await session.close()
 
     async def get_primary(self) -> Primary:
         """Return the newest primary that a Sentinel reports, or the last known one while no Sentinel responds.
@@ -105,32 +106,55 @@ class SentinelClient:
             PrimaryNotFoundError: The Sentinels do not know the URL's name.
             SentinelLoginError: The Sentinels reject the credentials, or deny the query.
         """
-        return await self._get_poller().get_primary()
+        session = self._get_session()
+        if asyncio.get_running_loop().time() >= session.refreshed_at + REPORT_TTL_SECONDS:
+            await session.refresh()
+        if session.primary is None:
+            raise session.get_error()
+        return session.primary
 
-    def poll_soon(self) -> None:
-        """Shorten the wait for the next poll, because the primary may have been replaced."""
-        if self._poller is not None:
-            for sentinel in self._poller.sentinels:
-                sentinel.poll_requested.set()
+    async def get_usable_primary(self, *, accepts_old_report: bool) -> Primary:
+        """Like `get_primary`, but also raise `PrimaryNotFoundError` during a failover."""
+        primary = self._get_session().primary
+        if not (accepts_old_report and primary is not None and primary.is_up):
+            primary = await self.get_primary()
+        if not primary.is_up:
+            raise PrimaryNotFoundError(_FAILOVER_MESSAGE)
+        return primary
+
+    async def confirm_primary(self, address: Address) -> None:
+        """Raise `PrimaryNotFoundError` unless the server that has just replied is still the primary.
+
+        Only a report from after a reply counts. An earlier one can be from the moment before a hanging primary was
+        found to be down.
+        """
+        session = self._get_session()
+        now = asyncio.get_running_loop().time()
+        needs_refresh = now >= session.confirmed_at + REPORT_TTL_SECONDS
+        if needs_refresh:
+            await session.refresh()
+        if session.primary is None or session.primary.address != address or not session.primary.is_up:
+            raise PrimaryNotFoundError(_FAILOVER_MESSAGE)
+        if needs_refresh:
+            session.confirmed_at = now
 
     async def list_servers(self) -> list[Address]:
         """Return the primary, and then every other server that a Sentinel knows, including those that are down.
 
         It raises the same errors as `get_primary`.
         """
-        poller = self._get_poller()
-        primary = await poller.get_primary()
-        queries = [sentinel.list_servers() for sentinel in poller.sentinels]
+        primary = await self.get_primary()
+        queries = [sentinel.list_servers() for sentinel in self._get_session().sentinels]
         replies = await gather_fastest_results(queries, SLOW_SENTINEL_WAIT_SECONDS)
         other_servers = {address for reply in replies for address in reply} - {primary.address}
         return [primary.address, *sorted(other_servers)]
 
-    def _get_poller(self) -> "_Poller":
+    def _get_session(self) -> "_Session":
         if self._user_count == 0:
             raise ConnectionError("the connection is closed")
-        if self._poller is None:
-            self._poller = _Poller([_Sentinel(host, self._url, self._get_tls_context) for host in self._url.hosts])
-        return self._poller
+        if self._session is None:
+            self._session = _Session([_Sentinel(host, self._url, self._get_tls_context) for host in self._url.hosts])
+        return self._session
 
 
 class _Sentinel:
@@ -138,7 +162,6 @@ class _Sentinel:
 
     def __init__(self, address: Address, url: RedisUrl, tls: TlsContextFactory | None) -> None:
         self._name = url.master
-        self.poll_requested = asyncio.Event()
         logins = [replace(url, user=url.sentinel_user, password=url.sentinel_password, db=0)]
         if url.password and not url.sentinel_password:
             logins.append(replace(url, db=0))
@@ -151,7 +174,7 @@ class _Sentinel:
         return Primary(
             address=_parse_address(state),
             epoch=int(state[b"config-epoch"]),
-            is_up=_DOWN_FLAGS.isdisjoint(state[b"flags"].split(b",")),
+            is_up=_FAILOVER_FLAGS.isdisjoint(state[b"flags"].split(b",")),
             replica_count=int(state[b"num-slaves"]),
         )
 
@@ -194,27 +217,45 @@ def _parse_address(state: dict[bytes, bytes]) -> Address:
     return state[b"ip"].decode(), int(state[b"port"])
 
 
-class _Poller:
-    """Polls each Sentinel independently, so that an unreachable one delays nothing. It starts when it is created."""
+class _Session:
+    """The connections to all Sentinels, and their latest reports. Times are those of the event loop."""
 
     def __init__(self, sentinels: Sequence[_Sentinel]) -> None:
         self.sentinels = sentinels
-        self._replies: dict[_Sentinel, Primary | Exception] = {}
-        """The outcome of each Sentinel's latest query."""
-        self._primary: Primary | None = None
-        self._has_first_replies = asyncio.Event()
+        self.primary: Primary | None = None
+        self.refreshed_at = -math.inf
+        self.confirmed_at = -math.inf
+        """The time of the latest reply from the primary that a refresh has confirmed."""
+        self._reports: dict[_Sentinel, Primary] = {}
+        self._errors: dict[_Sentinel, Exception] = {}
+        """The Sentinels whose latest query has failed. They have no report."""
+        self._queries: dict[_Sentinel, asyncio.Task[None]] = {}
+        """The queries in progress. They outlast their callers, because a cancellation would close the connection."""
         self._tasks = BackgroundTasks()
-        for sentinel in sentinels:
-            self._tasks.start(self._poll(sentinel), "poll a Redis Sentinel")
 
-    async def get_primary(self) -> Primary:
-        await self._has_first_replies.wait()
-        if self._primary is not None:
-            return self._primary
-        errors = [reply for reply in self._replies.values() if isinstance(reply, Exception)]
-        # A Sentinel that has responded explains more than one that is unreachable.
+    async def refresh(self) -> None:
+        """Query all Sentinels. Once a primary is known, wait only for those that have responded the last time."""
+        for sentinel in self.sentinels:
+            if sentinel not in self._queries:
+                self._queries[sentinel] = self._tasks.start(self._query(sentinel), "query a Redis Sentinel")
+        awaited = {
+            task: each for each, task in self._queries.items() if self.primary is None or each not in self._errors
+        }
+        pending = set(awaited)
+        timeout = None
+        while pending:
+            done, pending = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if not done:
+                break
+            if any(awaited[task] in self._reports for task in done):
+                timeout = SLOW_SENTINEL_WAIT_SECONDS
+        self.refreshed_at = asyncio.get_running_loop().time()
+
+    def get_error(self) -> Exception:
+        """Return why no primary is known. A Sentinel that has responded explains more than one that is unreachable."""
+        errors = list(self._errors.values()) or [ConnectionError("the connection is closed")]
         error = max(errors, key=lambda error: isinstance(error, PrimaryNotFoundError | SentinelLoginError))
-        raise error.with_traceback(None)
+        return error.with_traceback(None)
 
     async def close(self) -> None:
         async with AsyncExitStack() as stack:
@@ -222,28 +263,30 @@ class _Poller:
                 stack.push_async_callback(sentinel.close)
             await self._tasks.close()
 
-    async def _poll(self, sentinel: _Sentinel) -> None:
-        while True:
-            sentinel.poll_requested.clear()
-            try:
-                self._replies[sentinel] = await sentinel.fetch_primary()
-            except REDIS_ERRORS as error:
-                self._replies[sentinel] = error
-            primaries = [reply for reply in self._replies.values() if isinstance(reply, Primary)]
-            self._primary = max(primaries, key=_rank_primary, default=self._primary)
-            if len(self._replies) == len(self.sentinels):
-                self._has_first_replies.set()
-            elif primaries and not self._has_first_replies.is_set():
-                await asyncio.sleep(SLOW_SENTINEL_WAIT_SECONDS)
-                self._has_first_replies.set()
-            await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
-            if self._primary is not None and self._primary.is_up:
-                await wait_for_event(sentinel.poll_requested, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS)
+    async def _query(self, sentinel: _Sentinel) -> None:
+        try:
+            self._reports[sentinel] = await sentinel.fetch_primary()
+            self._errors.pop(sentinel, None)
+        except REDIS_ERRORS as error:
+            self._errors[sentinel] = error
+            self._reports.pop(sentinel, None)
+        finally:
+            del self._queries[sentinel]
+        if not self._reports:
+            return
+        primary = _merge_reports(list(self._reports.values()))
+        # A minority with an older epoch has been cut off. A majority has been reinstalled.
+        is_majority = 2 * len(self._reports) > len(self.sentinels)
+        if self.primary is None or primary.epoch >= self.primary.epoch or is_majority:
+            self.primary = primary
 
 
-def _rank_primary(primary: Primary) -> tuple[int, bool, int]:
-    """A Sentinel that is cut off from the servers reports an old epoch, or a healthy primary as down."""
-    return primary.epoch, primary.is_up, primary.replica_count
+def _merge_reports(reports: Sequence[Primary]) -> Primary:
+    # The leader of a failover reports the new epoch with the old address, until all replicas follow the new primary.
+    newest = max(reports, key=lambda report: (report.epoch, report.is_up))
+    # Until it has promoted a replica, only the leader knows of a failover.
+    is_up = all(each.is_up for each in reports if (each.epoch, each.address) == (newest.epoch, newest.address))
+    return newest._replace(is_up=is_up, replica_count=max(report.replica_count for report in reports))
 
 
 class PrimaryConnection(ServerConnection):
@@ -269,20 +312,21 @@ class PrimaryConnection(ServerConnection):
         sentinels.add_user()
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        try:
-            return await self._execute_and_wait(commands)
-        except BaseException:  # including the cancellation by a timeout
-            self._sentinels.poll_soon()
-            raise
+        primary = await self._sentinels.get_usable_primary(accepts_old_report=True)
+        if primary.replica_count >= MIN_REPLICAS_FOR_WAIT:
+            replies = await self._execute_and_wait(commands)
+        else:
+            replies = await super().execute(commands)
+        await self._sentinels.confirm_primary(primary.address)
+        return replies
 
     async def _execute_and_wait(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        primary = await self._sentinels.get_primary()
-        if primary.replica_count < MIN_REPLICAS_FOR_WAIT:
-            return await super().execute(commands)
         *replies, publish_reply, wait_reply = await super().execute([*commands, *_WAIT_FOR_REPLICA])
         for reply in (publish_reply, wait_reply):
             if isinstance(reply, Exception):
                 raise reply
+        if wait_reply == 0:  # after CLIENT UNBLOCK
+            raise ConnectionError("no replica has confirmed the commands")
         return replies
 
     async def close(self) -> None:
@@ -302,13 +346,11 @@ class _FollowingConnection(DynamicTlsConnection):
         super().__init__(**kwargs)
 
     async def connect(self) -> None:
-        primary = await self._sentinels.get_primary()
+        # A timeout closes the connection, so the next attempt gets a current report.
+        primary = await self._sentinels.get_usable_primary(accepts_old_report=self.is_connected)
         if primary.address != (self.host, self.port):
             await self.disconnect()
             self.host, self.port = primary.address
-        # An open connection stays in use, because the fault may be the Sentinels' own.
-        if not (primary.is_up or self.is_connected):
-            raise PrimaryNotFoundError("the Sentinels report that the primary is down, and have not replaced it yet")
         await super().connect()  # type: ignore[no-untyped-call]
 
     async def on_connect_check_health(self, check_health: bool = True) -> None:

@@ -221,7 +221,7 @@ class SentinelDeployment:
 
     def wait_failed_over(self, old_master: RedisNode) -> None:
         wait_for(
-            lambda: self.master is not old_master and self._is_master(self.master),
+            lambda: self.master is not old_master and self.is_master(self.master),
             START_TIMEOUT,
             "a new master",
             poll=0.05,
@@ -267,11 +267,11 @@ class SentinelDeployment:
                 and not state["is_sdown"]
                 for state in states
             )
-            return agreed and healthy and self._is_master(self.master) and all(map(self._is_replicating, self.replicas))
+            return agreed and healthy and self.is_master(self.master) and all(map(self._is_replicating, self.replicas))
         return False
 
     @staticmethod
-    def _is_master(node: RedisNode) -> bool:
+    def is_master(node: RedisNode) -> bool:
         with suppress(redis.RedisError), node.client() as client:
             return bool(client.role()[0] == b"master")
         return False
