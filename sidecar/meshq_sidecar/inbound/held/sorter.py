@@ -158,7 +158,7 @@ class BacklogSorter:
     async def _sort(self, queue: _WorkQueue, ready_count: int, arrived_count: int) -> None:
         """Sort one batch. Woken jobs have high priority, so it includes all of them."""
         slot_count = self._context.policy.count_ready_slots(queue.source.topic)
-        # Without Redis, the dispatcher's term is about to end, and a new job can start only from its work queue.
+        # Without Redis, the dispatcher's term is about to end.
         if slot_count is None or not ready_count:
             return
         # Woken jobs exceed their window once the app slows down. They lose their turn only if they are far too many.
