@@ -12,15 +12,16 @@ from typing import Literal, NamedTuple
 
 Level = Literal["planned", "one fault", "worse"]
 
-FINAL_STATES = {"done", "failed", "cancelled"}
+FINAL_STATES = {"done", "failed"}
+"""The values of `Meshq-Request-Status`. A cancelled job has failed."""
 POD_KILLS = {"pod-kill", "sidecar-kill", "app-kill"}
 POD_LOSSES = POD_KILLS | {"sidecar-freeze"}
 APP_FAULTS = {"app-error", "app-hang"}
 BROKER_LOSSES = {"broker-kill", "broker-freeze", "broker-cut", "broker-power-loss", "channel-kill"}
 BROKER_INTERRUPTIONS = BROKER_LOSSES | {"broker-drain", "majority-freeze", "slow-confirms"}
 """These can lose a confirm or an acknowledgement. An alarm cannot."""
-REDIS_LOSSES = {"redis-kill", "redis-power-loss"}
-"""The primary and its Sentinel are lost. The loss of a replica must have no effect."""
+REDIS_LOSSES = {"redis-kill", "redis-freeze", "redis-power-loss"}
+"""The primary is lost or hangs. The loss of a replica must have no effect."""
 REDIS_DATA_LOSSES = {"redis-flush", "redis-replacement"}
 REDIS_FAULTS = REDIS_LOSSES | REDIS_DATA_LOSSES | {"redis-drain", "redis-replica-loss", "redis-outage", "redis-full"}
 

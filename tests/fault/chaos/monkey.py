@@ -16,6 +16,7 @@ from tests.fault.chaos.history import BROKER_INTERRUPTIONS, REDIS_FAULTS, Fault,
 from tests.fault.chaos.workload import CANARY_POD, FAILING_POD, SHOP_POD, Workload
 from tests.fault.deployment import wait_seconds
 from tests.fault.peer_faults import PEER_FAULTS, peer_fault, random_peer_faults
+from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis_sets import SentinelDeployment
 
@@ -36,12 +37,13 @@ SINGLE_OTHER_FAULTS = (
     "app-error",
     "app-hang",
     "redis-kill",
+    "redis-freeze",
     "redis-replica-loss",
 )
 WORSE_OTHER_FAULTS = ("redis-outage", "redis-flush", "redis-replacement", "redis-full")
 
-SINGLE_FAULT_SECONDS = (35, 60)
-"""Longer than meshq may take to detect a fault."""
+SINGLE_FAULT_SECONDS = (50, 60)
+"""Longer than meshq may take to detect a fault, plus the time that work may wait without one."""
 OVERLAPPING_FAULT_SECONDS = (1, 10)
 PAUSE_SECONDS = 15
 """The time without any fault after a single one."""
@@ -232,6 +234,12 @@ class ChaosMonkey:
                 for process in pod:
                     process.pause()  # a lost machine closes no connection
                     undo.callback(process.kill)
+            case "redis-freeze":  # it resumes at the worst moment, when only one replica has left it
+                replicas = redis.replicas
+                server.process.pause()
+                with ExitStack() as stack:
+                    stack.callback(server.process.resume)
+                    wait_for(lambda: any(map(redis.is_master, replicas)), 60, "a promotion", poll=0.01)
             case "redis-outage":
                 redis.kill_all()
             case "redis-flush":

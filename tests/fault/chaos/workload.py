@@ -102,8 +102,6 @@ class Workload:
             request = _send_request(sender, sidecar)
             if sender.cancels and request.accepted_count:
                 request = request._replace(cancellation=_cancel_job(request.message_id, sidecar))
-                if request.cancellation.status == 204:
-                    self.job_states[request.message_id] = "cancelled"
             self.requests.append(request)
 
         def run(sender: Sender) -> None:
