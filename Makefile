@@ -206,7 +206,7 @@ $(foreach suite,control failover idle jobs registry replication,$(eval bench.$(s
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
-	@$(call check-suite,$(bench-suites)) $(servers-path) $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
+	@$(call check-suite,$(bench-suites)) $(servers-path) MESHQ_TEST_SERVERS=installed $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
 		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(ARGS)
 
 ##@ Generate and release
