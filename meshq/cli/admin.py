@@ -24,7 +24,7 @@ from meshq.core.names import format_service
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from meshq.policies.access_policy import AccessPolicy
 from meshq.registry.redis import url as redis_url
-from meshq.registry.redis.administration import RedisUserAdmin, UserDifference
+from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin, UserDifference
 from meshq.registry.redis.errors import URL_ENV_VAR
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.clock import SystemClock
@@ -211,7 +211,7 @@ class AccessChanges:
         password_deriver: Derives the password of each user.
 
     Raises:
-        OSError: A server could not be queried.
+        OSError: RabbitMQ, or every Redis server, could not be queried.
     """
 
     def __init__(self, servers: ServerAdmin, access_policy: AccessPolicy, password_deriver: PasswordDeriver) -> None:
@@ -220,20 +220,35 @@ class AccessChanges:
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
         self._redis_prefix = redis_user(access_policy, name="")
-        self._has_redis_users = not servers.shared_login
-        self._redis_changes: list[UserDifference] = []
-        if self._has_redis_users:
-            self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, self._redis_prefix))
+        self._redis_changes: dict[str, list[UserDifference]] = {}
+        """By server name."""
+        if not servers.shared_login:
+            self._redis_changes = asyncio.run(self._diff_redis_users())
         self._services = access_policy.access_by_service
+
+    async def _diff_redis_users(self) -> dict[str, list[UserDifference]]:
+        await self._redis.discover_servers()
+        return await self._redis.run_on_servers(lambda server: server.diff_users(self._redis_acls, self._redis_prefix))
+
+    def describe_missed_servers(self, outcome: str) -> list[str]:
+        """Return error messages for the Redis servers whose users were not `outcome`, such as "updated"."""
+        missed_servers = self._redis.missed_servers
+        if not missed_servers:
+            return []
+        consequence = (
+            f"the users on {', '.join(missed_servers)} were not {outcome}: run this command again when every server "
+            "responds, because a failover to outdated users locks services out or restores revoked access"
+        )
+        return [*missed_servers.values(), consequence, self._redis.removal_hint]
 
     def list_controller_services(self) -> list[str]:
         """Return the policy's services whose users `meshq controller` manages. Raises OSError."""
         # The controller marks its users with a RabbitMQ tag and with a Redis ACL rule.
         names = {user["name"] for user in self._broker.get_json("users") if _has_controller_marker(get_tags(user))}
-        redis_users = asyncio.run(self._redis.list_users()) if self._has_redis_users else {}
-        for user, rules in redis_users.items():
-            if user.startswith(self._redis_prefix) and _has_controller_marker(rules):
-                names.add(user.removeprefix(self._redis_prefix))
+        for redis_users in asyncio.run(self._redis.run_on_servers(RedisServerAdmin.list_users)).values():
+            for user, rules in redis_users.items():
+                if user.startswith(self._redis_prefix) and _has_controller_marker([rules]):
+                    names.add(user.removeprefix(self._redis_prefix))
         return sorted(format_service(name) for name in names if name in self._services)
 
     def to_rows(self) -> list[dict[str, str]]:
@@ -243,8 +258,11 @@ class AccessChanges:
             kind = difference.kind.replace("_", " ").rstrip("s")  # `topic_permissions` becomes `topic permission`
             name = _format_item_name(difference.item)
             rows.append({"change": difference.change, "server": "broker", "kind": kind, "name": name})
-        for change, server, user in self._redis_changes:
-            rows.append({"change": change, "server": server, "kind": "user", "name": user})
+        for server, differences in self._redis_changes.items():
+            if server not in self._redis.missed_servers:
+                rows += [
+                    {"change": change, "server": server, "kind": "user", "name": user} for change, user in differences
+                ]
         return rows
 
     def apply(self, prune: bool) -> bool:
@@ -257,24 +275,25 @@ class AccessChanges:
             False if Redis could not persist its users, so that they are lost when it restarts.
 
         Raises:
-            OSError: A server could not be updated.
+            OSError: RabbitMQ, or every Redis server, could not be updated.
         """
         broker_updates = [difference for difference in self._broker_changes if difference.change != "remove"]
         broker_removals = [difference for difference in self._broker_changes if difference.change == "remove"]
-        users_to_put = {difference.user for difference in self._redis_changes if difference.change != "remove"}
-        users_to_remove = {difference.user for difference in self._redis_changes if difference.change == "remove"}
 
-        is_persistent = True
+        async def update_server(server: RedisServerAdmin) -> bool:
+            differences = self._redis_changes[server.name]
+            users_to_put = {user: self._redis_acls[user] for change, user in differences if change != "remove"}
+            users_to_remove = [user for change, user in differences if change == "remove" and prune]
+            if not (users_to_put or users_to_remove):
+                return True
+            return await server.update_users(put=users_to_put, remove=users_to_remove)
+
         if broker_updates:
             self._broker.apply(broker_updates)
-        if users_to_put:
-            is_persistent = asyncio.run(self._redis.put_users({user: self._redis_acls[user] for user in users_to_put}))
+        is_saved_by_server = asyncio.run(self._redis.run_on_servers(update_server))
         if prune:
             self._broker.remove(broker_removals)
-            if users_to_remove:
-                is_removal_persistent = asyncio.run(self._redis.remove_users(sorted(users_to_remove)))
-                is_persistent = is_persistent and is_removal_persistent
-        return is_persistent
+        return all(is_saved_by_server.values())
 
 
 def _has_controller_marker(tags_or_rules: Iterable[str]) -> bool:

@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -122,13 +123,14 @@ def diff(file: FileArgument, output: FormatOption = OutputFormat.TABLE) -> None:
     """Show the changes that `apply` would make.
 
     Compares the access policy with the users and permissions in RabbitMQ and Redis. Exits with 1 if there are
-    differences.
+    differences, or if one of several Redis servers does not respond.
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
-    write_output(rows, _changes_table, output)
-    if rows:
-        raise typer.Exit(EXIT_FAILURE)
+    errors = changes.describe_missed_servers("compared")
+    write_output(rows, partial(_changes_table, is_complete=not errors), output)
+    if rows or errors:
+        exit_with_error(EXIT_FAILURE, *errors)
 
 
 @app.command()
@@ -148,11 +150,13 @@ def apply(
     preview. Existing connections stay open, and the broker user that applies the changes is not modified. The
     users of `meshq controller` are never pruned.
 
+    Redis does not replicate users, so they are written to each primary and replica. If some of these servers do not
+    respond, the command updates the others, names the missed ones, and exits with 1. Run it again when they are back.
+
     MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL and MESHQ_REGISTRY_URL must contain administrator credentials. Service
     passwords are derived from MESHQ_CONTROL_SECRET. If MESHQ_SERVICE_REGISTRY_URL is set, Redis users are skipped.
     """
     with _plan_changes(file) as changes:
-        rows = changes.to_rows()
         conflicts = [] if adopt else changes.list_controller_services()
         if conflicts:
             exit_with_error(
@@ -161,16 +165,20 @@ def apply(
                 "remove them from the file, or take them over with --adopt: see docs/reference/access-policy.md",
             )
         is_persistent = changes.apply(prune)
-    write_output(rows, _changes_table, output)
+    rows = changes.to_rows()
+    errors = changes.describe_missed_servers("updated")
+    write_output(rows, partial(_changes_table, is_complete=not errors), output)
     if not prune and any(row["change"] == "remove" for row in rows):
         typer.echo("meshq: some users or permissions are not in the policy file: use --prune to remove them", err=True)
     if not is_persistent:
         typer.echo("meshq: Redis will lose these users when it restarts: set `aclfile` in redis.conf", err=True)
+    if errors:
+        exit_with_error(EXIT_FAILURE, *errors)
 
 
 @contextmanager
 def _plan_changes(file: str) -> "Iterator[AccessChanges]":
-    """Yield the changes that the policy file requires. Exit with code 69 if a server is unreachable."""
+    """Yield the changes that the policy file requires. Exit with code 69 if RabbitMQ or Redis is unreachable."""
     from meshq.cli.admin import AccessChanges, ServerAdmin
 
     policy, password_deriver = _load_policy(file)
@@ -199,6 +207,7 @@ def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
         return parse_access_policy(document), PasswordDeriver(secrets)
 
 
-def _changes_table(rows: list[dict[str, str]]) -> Table:
+def _changes_table(rows: list[dict[str, str]], *, is_complete: bool) -> Table:
     columns = {"CHANGE": "change", "SERVER": "server", "KIND": "kind", "NAME": "name"}
-    return build_table(rows, "RabbitMQ and Redis match the file", columns)
+    servers = "RabbitMQ and Redis" if is_complete else "the servers that responded"
+    return build_table(rows, f"{servers} match the file", columns)

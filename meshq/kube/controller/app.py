@@ -27,6 +27,7 @@ from meshq.kube.controller.deletions import DeletionLog
 from meshq.kube.controller.name_lease import NameLease
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
+from meshq.kube.controller.redis_users import RedisUsers
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
@@ -86,7 +87,7 @@ class Controller:
             shared_login = read_shared_login(environment)
         if errors:
             raise InvalidSettingsError(errors)
-        redis = RedisUserAdmin(redis_endpoint)
+        self._redis_users = RedisUsers(RedisUserAdmin(redis_endpoint))
         self._registry = RedisRegistry(redis_endpoint, settings.mesh)
         self._store = RedisStore(redis_endpoint, settings.mesh)
         self._broker_admin = broker
@@ -99,7 +100,9 @@ class Controller:
             tls_files=tls_files,
         )
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
-        self._users = ServerUsers(settings, broker, redis, passwords, ca=tls_files[0], shared_login=shared_login)
+        self._users = ServerUsers(
+            settings, broker, self._redis_users, passwords, ca=tls_files[0], shared_login=shared_login
+        )
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""
@@ -172,12 +175,15 @@ class Controller:
                 capture_due.set()
             return delay
 
+        retry_redis_servers = partial(self._redis_users.retry_missed_servers, on_return=provisioning_due.set)
+
         async with asyncio.TaskGroup() as tasks:
             for cache in (*cluster.caches, *splits.caches, *network_policies.caches, *capture.caches):
                 tasks.create_task(cache.run())
             tasks.create_task(shared_snapshot.run(on_registry_change))
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))
+            tasks.create_task(_repeat(cluster, retry_redis_servers, asyncio.Event()))
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))
             tasks.create_task(_repeat(cluster, network_policies.reconcile, network_due))
             tasks.create_task(_repeat(cluster, capture.reconcile, capture_due))

@@ -37,8 +37,8 @@ from meshq.kube.access_policy import (
     build_sidecar_settings,
     redis_user,
 )
+from meshq.kube.controller.redis_users import RedisUsers
 from meshq.policies.access_policy import AccessPolicy
-from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.runtime.tls import read_ca_certificates
 from meshq.settings.servers import ServerSettings
 
@@ -57,15 +57,15 @@ class _Marker(NamedTuple):
 class ServerUsers:
     """Reads and writes the users of services. Call `refresh` first.
 
-    Methods raise `OSError` if a server is unavailable, and `PermissionError` if meshq may not administer it.
-    If all services use the Redis URL `shared_login`, Redis users are neither read nor written.
+    Methods raise `OSError` if RabbitMQ or every Redis server is unavailable, and `PermissionError` if meshq may not
+    administer them. If all services use the Redis URL `shared_login`, Redis users are neither read nor written.
     """
 
     def __init__(
         self,
         settings: ServerSettings,
         broker: BrokerAdmin,
-        redis: RedisUserAdmin,
+        redis: RedisUsers,
         passwords: PasswordDeriver | None,
         ca: Path | None,
         shared_login: str = "",
@@ -89,10 +89,6 @@ class ServerUsers:
         self._cluster_id = ""
         self._broker_users: dict[str, Definitions] = {}
         """Each RabbitMQ user, with its permissions in the mesh's virtual host."""
-        self._redis_rules_by_user: Mapping[str, list[str]] = {}
-        """The rules of each Redis user on each server; "" where it is missing."""
-        self._written_rules: dict[str, tuple[tuple[str, ...], list[str]]] = {}
-        """The rules last written for each Redis user, and the normalised form in which the servers then listed them."""
         self._users_to_disconnect: set[str] = set()
         """Users whose permissions changed. A busy channel caches the checks that it passed, so it must be closed."""
         self._has_topology = False
@@ -103,34 +99,34 @@ class ServerUsers:
     async def refresh(self, cluster_name: str, cluster_id: str) -> None:
         """List all users with their permissions, unless the last listing is recent and has the same users.
 
-        A listing takes about 4 KB per service. The names alone show that a server has lost its users, that a Redis
-        replica has joined, or that someone else has created or adopted a user. Neither server announces these.
+        A listing takes about 4 KB per service. The names alone show that a server has lost its users, or that
+        someone else has created or adopted a user. Neither server announces these.
         """
         if self._root_passwords is None:
             raise PermissionError("passwords are derived from MESHQ_CONTROL_SECRET, which is not set")
         self._cluster_name = cluster_name
         self._cluster_id = cluster_id
         now = asyncio.get_running_loop().time()
-        if now < self._listing_expires_at and await self._has_same_users():
-            return
-        self._expire_listing()
-        await self._list_users()
-        self._listing_expires_at = now + LISTING_TTL_SECONDS
+        is_outdated = now >= self._listing_expires_at or not await self._has_same_broker_users()
+        if is_outdated:
+            self._expire_listing()
+            await self._list_broker_users()
+        if not self._shared_login:
+            await self._redis.refresh(force=is_outdated)
+        if is_outdated:
+            self._listing_expires_at = now + LISTING_TTL_SECONDS
 
     def _expire_listing(self) -> None:
         self._listing_expires_at = -math.inf
 
-    async def _has_same_users(self) -> bool:
+    async def _has_same_broker_users(self) -> bool:
         broker_tags = {name: self._get_broker_tags(name) for name in self._broker_users}
-        redis_presence = {user: list(map(bool, rules)) for user, rules in self._redis_rules_by_user.items()}
         try:
-            if await run_in_daemon_thread(self._broker.list_user_tags) != broker_tags:
-                return False
-            return bool(self._shared_login) or await self._redis.locate_users() == redis_presence
+            return await run_in_daemon_thread(self._broker.list_user_tags) == broker_tags
         except OSError:  # the listing reports the cause
             return False
 
-    async def _list_users(self) -> None:
+    async def _list_broker_users(self) -> None:
         actual = await run_in_daemon_thread(lambda: self._broker.list_users(self._vhost))
         users: dict[str, Definitions] = defaultdict(lambda: defaultdict(list))
         for kind in ("users", "permissions", "topic_permissions"):
@@ -139,8 +135,6 @@ class ServerUsers:
         if self._broker_users.keys() - users.keys() or not actual["vhosts"]:
             self._has_topology = False  # the broker may have lost its data
         self._broker_users = dict(users)
-        if not self._shared_login:
-            self._redis_rules_by_user = await self._redis.list_users()
         if not actual["vhosts"]:
             await self._declare_topology()
 
@@ -192,25 +186,22 @@ class ServerUsers:
             marker = self._parse_marker(self._get_broker_tags(service))
             return f"the RabbitMQ user {service}" + (f" of the cluster {marker.cluster_name}" if marker else "")
         user = redis_user(self._mesh_settings, service)
-        if any(rules and not self._find_redis_marker_uid(rules) for rules in self._redis_rules_by_user.get(user, ())):
+        if not all(map(self._find_redis_marker_uid, self._redis.get_rules(user))):
             return f"the Redis user {user}"
         return ""
 
     async def remove_obsolete_users(self, namespace_uids: Mapping[str, str]) -> None:
         """Remove the controller's users, except those in `namespace_uids` (service to its namespace's current UID).
 
-        The servers close the connections of a removed user.
+        The servers close the connections of a removed user. Each Redis server's own marker decides, because a server
+        that was down can still have a user that the others have since lost, or that `meshq policy` has adopted.
         """
         prefix = redis_user(self._mesh_settings, name="")
-        obsolete_users = []
-        for user, rules_by_server in self._redis_rules_by_user.items():
-            uids = {self._find_redis_marker_uid(rules) for rules in rules_by_server if rules}
-            is_own_user = "" not in uids
-            if is_own_user and uids != {namespace_uids.get(user.removeprefix(prefix))}:
-                obsolete_users.append(user)
-        if obsolete_users:
-            self._expire_listing()  # another cluster may create users with the same names before the next `refresh`
-            await self._redis.remove_users(obsolete_users)
+
+        def is_obsolete(user: str, rules: str) -> bool:
+            return self._find_redis_marker_uid(rules) not in ("", namespace_uids.get(user.removeprefix(prefix)))
+
+        await self._redis.remove(is_obsolete)
         for name in list(self._broker_users):
             marker_uid = self._find_marker_uid(self._get_broker_tags(name))
             if marker_uid and marker_uid != namespace_uids.get(name):
@@ -228,19 +219,7 @@ class ServerUsers:
             rules = service_acl_rules(self._mesh_settings.mesh, service, cluster=self._redis.is_cluster)
             marker_rule = f"&{self._format_marker(uid)}"  # `&` introduces a Pub/Sub channel
             desired[user] = build_redis_user_rules(user, self._get_password_deriver(uid), (*rules, marker_rule))
-        outdated = {
-            user: rules
-            for user, rules in desired.items()
-            if self._written_rules.get(user) != (rules, self._redis_rules_by_user.get(user, []))
-        }
-        if outdated:
-            await self._redis.put_users(outdated)
-            self._redis_rules_by_user = await self._redis.list_users()
-        self._written_rules = {}
-        for user, written in desired.items():
-            listed = self._redis_rules_by_user.get(user)
-            if listed and all(listed):  # a user that a server lacks is written again next time
-                self._written_rules[user] = (written, listed)
+        await self._redis.put(desired)
 
     async def put_broker_user(self, service: str, namespace_uid: str, permissions: UserPermissions) -> None:
         """Create or repair a service's RabbitMQ user."""

@@ -406,13 +406,11 @@ class ClusterConnection:
 
     async def _fetch_slot_map(self, address: Address) -> list[Address | None]:
         slot_ranges = await self._get_server(address).get_slot_ranges()
+        seed_host, _ = address
         slot_owners: list[Address | None] = [None] * CLUSTER_SLOTS
         for first_slot, last_slot, master, *_replicas in slot_ranges:
             host, port, *_ = master
-            hostname = host.decode() if host else ""
-            if hostname in ("", "?"):  # no address is announced, so use the host that was asked
-                hostname, _ = address
-            owner = (hostname, int(port))
+            owner = (parse_node_host(host, seed_host), int(port))
             slot_owners[first_slot : last_slot + 1] = [owner] * (last_slot + 1 - first_slot)
         return slot_owners
 
@@ -424,6 +422,11 @@ class ClusterConnection:
             pool = create_pool(address, self._url, CONNECT_TIMEOUT_FRACTION * self._timeout, self._get_tls_context)
             self._servers[address] = ServerConnection(pool, self._single_connection)
         return self._servers[address]
+
+
+def parse_node_host(endpoint: bytes | None, seed_host: str) -> str:
+    """Return the host that a cluster node announces or, if it announces none, the host that was asked."""
+    return endpoint.decode() if endpoint and endpoint != b"?" else seed_host
 
 
 def _find_server(slot_owners: list[Address | None], command: RedisCommand) -> Address:

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.cli.main import app
 from meshq.kube.access_policy import PasswordDeriver
+from meshq.kube.controller.redis_users import RedisUsers
 from meshq.kube.controller.users import ServerUsers
 from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.registry.redis.remote import RemoteRedis
@@ -81,7 +82,12 @@ async def test_controller_distributes_the_shared_login(rabbitmq: Cluster, broker
     broker = BrokerAdmin(broker_url, rabbitmq.management_url, SystemClock())
     settings = ServerSettings(broker_url, login)
     users = ServerUsers(
-        settings, broker, RedisUserAdmin(RemoteRedis(login)), PasswordDeriver([SECRET]), ca=None, shared_login=login
+        settings,
+        broker,
+        RedisUsers(RedisUserAdmin(RemoteRedis(login))),
+        PasswordDeriver([SECRET]),
+        ca=None,
+        shared_login=login,
     )
 
     await users.refresh("cluster", cluster_id="cluster")

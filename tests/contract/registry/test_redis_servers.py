@@ -31,7 +31,7 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
-from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.sentinel import SentinelClient
@@ -296,8 +296,9 @@ async def test_cancelled_sentinel_query_leaks_no_connection(redis_sentinel: Sent
 async def test_cancelled_user_listing_leaks_no_connection(redis_url: str) -> None:
     """A leaked connection fails this test with a ResourceWarning."""
     admin = RedisUserAdmin(RemoteRedis(redis_url))
+    await admin.discover_servers()
     for iterations in itertools.count():
-        listing = asyncio.create_task(admin.locate_users())
+        listing = asyncio.create_task(admin.run_on_servers(RedisServerAdmin.list_user_names))
         for _ in range(iterations):
             await asyncio.sleep(0)
         cancelled = listing.cancel()
@@ -305,7 +306,8 @@ async def test_cancelled_user_listing_leaks_no_connection(redis_url: str) -> Non
         if not cancelled:
             break
     gc.collect()
-    assert "default" in listing.result()
+    (names,) = listing.result().values()
+    assert "default" in names
 
 
 async def test_sentinel_login_falls_back_to_master_password(redis_sentinel: SentinelDeployment) -> None:

@@ -7,9 +7,9 @@ from unittest.mock import create_autospec
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.core.registry.route_policy import Policy
 from meshq.kube.access_policy import PasswordDeriver
+from meshq.kube.controller.redis_users import RedisUsers
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.users import ServerUsers
-from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.settings.control import load_control_settings
 from tests.support.harness import Harness
 
@@ -34,24 +34,21 @@ async def test_shared_snapshot_notifies_only_of_a_change_a_recovery_or_data_loss
     assert len(notified_at) == 4
 
 
-async def test_users_are_listed_again_when_one_is_lost_adopted_or_removed() -> None:
+async def test_users_are_listed_again_when_one_is_adopted() -> None:
     broker: Any = create_autospec(BrokerAdmin, instance=True)
     orders = {"name": "orders", "tags": []}
     broker.list_users.return_value = {"vhosts": ["/"], "users": [orders], "permissions": [], "topic_permissions": []}
-    redis: Any = create_autospec(RedisUserAdmin, instance=True)
-    redis.list_users.return_value = {"orders": ["on &meshq-controller:default:prod:1:uid"] * 2}
+    redis: Any = create_autospec(RedisUsers, instance=True)
     urls = {"MESHQ_BROKER_URL": "amqp://admin:x@rabbitmq/default", "MESHQ_REGISTRY_URL": "redis://redis"}
     users = ServerUsers(load_control_settings(urls).server, broker, redis, PasswordDeriver(["s" * 32]), ca=None)
 
-    async def count_listings(tags: list[str], is_on_replica: bool) -> int:
+    async def is_listed_again(tags: list[str]) -> bool:
+        broker.list_users.reset_mock()
         broker.list_user_tags.return_value = {"orders": tags}
-        redis.locate_users.return_value = {"orders": [True, is_on_replica]}
         await users.refresh(cluster_name="prod", cluster_id="1")
-        return int(redis.list_users.call_count)
+        redis.refresh.assert_called_with(force=broker.list_users.called)
+        return bool(broker.list_users.called)
 
-    assert await count_listings(tags=[], is_on_replica=True) == 1
-    assert await count_listings(tags=[], is_on_replica=True) == 1
-    assert await count_listings(tags=[], is_on_replica=False) == 2
-    assert await count_listings(tags=["meshq"], is_on_replica=True) == 3
-    await users.remove_obsolete_users({})  # another cluster then creates a Redis user with the same name
-    assert await count_listings(tags=[], is_on_replica=True) == 4
+    assert await is_listed_again(tags=[])
+    assert not await is_listed_again(tags=[])
+    assert await is_listed_again(tags=["meshq"])
