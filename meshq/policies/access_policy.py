@@ -75,6 +75,11 @@ def _server_url_validator(scheme: str) -> BeforeValidator:
             raise ValueError(f"must be a URL that begins with {scheme}://")
         if "@" in url:
             raise ValueError("remove the user and password from the URL: each service gets its own credentials")
+        if scheme == "redis" and "?" in url:
+            raise ValueError(
+                "remove the query from the URL, or every service would get sentinel_password: let anonymous "
+                "clients ask the Sentinels for the primary instead (docs/operate/redis.md)"
+            )
         return url
 
     return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)

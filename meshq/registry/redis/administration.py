@@ -37,6 +37,10 @@ OPERATION_TIMEOUT_SECONDS = 5.0
 """Timeout for one operation on one server, including the connection."""
 
 TEMPORARY_USER_PREFIX = "meshq-draft:"
+ANONYMOUS_SENTINEL_USER = (
+    "user default on nopass -@all +ping +sentinel|master +sentinel|get-master-addr-by-name +sentinel|replicas"
+)
+"""The line in sentinel.conf with which clients without the Sentinels' password can only look up the servers."""
 _SHARED_LOGIN_HINT = (
     f"if Redis cannot have a user per service, set {SHARED_LOGIN_VARIABLE} (the Helm value serviceRegistryUrl) to one "
     "login for all sidecars"
@@ -245,7 +249,10 @@ class RedisUserAdmin:
                 async with SentinelClient(anonymous_url, self._get_tls_context) as sentinels:
                     await sentinels.get_primary()
                 return
-        raise PermissionError(f"the Sentinels require a password, which sidecars do not receive; {_SHARED_LOGIN_HINT}")
+        raise PermissionError(
+            "the Sentinels do not let anonymous clients ask for the primary, and sidecars do not receive their password: "
+            f"give them the ACL rule `{ANONYMOUS_SENTINEL_USER}` (docs/operate/redis.md); {_SHARED_LOGIN_HINT}"
+        )
 
     def _create_server(self, address: Address) -> RedisServerAdmin:
         return RedisServerAdmin(address, self._url, self._get_tls_context)

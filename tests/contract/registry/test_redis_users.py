@@ -1,18 +1,25 @@
-"""The controller's Redis users reach every server, including one that hangs, was down or is new."""
+"""The controller's Redis users reach every server, including one that hangs or is new, and work behind Sentinel."""
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
+import yaml
 
+from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.redis_users import RedisUsers
-from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin, UserRules
+from meshq.kube.controller.users import ServerUsers
+from meshq.registry.redis.administration import ANONYMOUS_SENTINEL_USER, RedisServerAdmin, RedisUserAdmin, UserRules
 from meshq.registry.redis.remote import RemoteRedis
+from meshq.registry.redis.store import RedisStore
+from meshq.settings.servers import ServerSettings
+from tests.support import ROOT
 from tests.support.servers import redis_sets
 from tests.support.servers.find import redis_host
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
-from tests.support.servers.redis_sets import RedisNode, SentinelDeployment
+from tests.support.servers.redis_sets import PASSWORD, RedisNode, SentinelDeployment
 
 pytestmark = pytest.mark.redis
 
@@ -121,3 +128,40 @@ async def test_cluster_node_that_is_down_is_missed_although_it_comes_first_in_th
 
     assert names_by_server == {f"{LOOPBACK}:{node.port}": {"default"} for node in others}
     assert list(admin.missed_servers) == [f"{LOOPBACK}:{absent.port}"]
+
+
+@pytest.mark.long
+async def test_service_needs_no_sentinel_password_once_anonymous_clients_may_ask_for_the_primary(
+    deployment: SentinelDeployment,
+) -> None:
+    with pytest.raises(PermissionError, match="do not let anonymous clients") as denial:
+        await RedisUserAdmin(RemoteRedis(deployment.url)).probe_users()
+    assert ANONYMOUS_SENTINEL_USER in str(denial.value)
+    assert ANONYMOUS_SENTINEL_USER in (ROOT / "docs/operate/redis.md").read_text()
+    for sentinel in deployment.sentinels:
+        with sentinel.client() as client:
+            client.execute_command("ACL", "SETUSER", "admin", "on", ">of-admin", "~*", "&*", "+@all")
+            client.execute_command("SENTINEL", "CONFIG", "SET", "sentinel-user", "admin")
+            client.execute_command("SENTINEL", "CONFIG", "SET", "sentinel-pass", "of-admin")
+            client.execute_command("ACL", "SETUSER", *ANONYMOUS_SENTINEL_USER.split()[1:])
+    url = deployment.url.partition("?")[0] + "?sentinel_user=admin&sentinel_password=of-admin"
+    admin = RedisUserAdmin(RemoteRedis(url))
+    await admin.probe_users()
+
+    redis_users = RedisUsers(admin)
+    unused_broker: Any = None
+    settings = ServerSettings("amqp://rabbit/default", url)
+    users = ServerUsers(settings, unused_broker, redis_users, PasswordDeriver(["s" * 32]), ca=None)
+    await redis_users.refresh(force=True)
+    await users.put_redis_users({"orders_shop": "uid"})
+    secret = users.build_secret_files("orders_shop", "uid")["sidecar.yaml"]
+
+    assert "of-admin" not in secret
+    assert PASSWORD not in secret
+    service_redis = RemoteRedis(yaml.safe_load(secret)["registryUrl"])
+    for redis in (RemoteRedis(url), service_redis):  # the administrator loads the functions
+        store = RedisStore(redis, settings.mesh)
+        try:
+            assert await store.get_job("orders_shop", "orders_shop", job_id="unknown") is None
+        finally:
+            await store.close()

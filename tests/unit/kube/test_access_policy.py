@@ -195,6 +195,7 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"services": {"a": {"to": {"stream": "x"}}}}, "must be a queue or an exchange"),
         ({"services": {"meshq-control": {}}}, "is the control API's user"),
         ({"broker": "amqp://ada:secret@rabbit"}, "broker: remove the user and password"),
+        ({"registry": "redis+sentinel://s/main?sentinel_password=secret"}, "registry: remove the query"),
         ({"registry": "http://x"}, "registry: must be a URL that begins with redis://"),
         ({"network": {"broker": []}}, "network.registry: is required"),
         *(({"network": {key: []}}, f"network.{key}: is empty") for key in ("broker", "registry", "blobs", "dns")),
