@@ -25,6 +25,7 @@ from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, 
 from meshq.policies.access_policy import AccessPolicy
 from meshq.registry.redis import url as redis_url
 from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin, UserDifference
+from meshq.registry.redis.durability import check_durability
 from meshq.registry.redis.errors import URL_ENV_VAR
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.clock import SystemClock
@@ -121,10 +122,13 @@ class ServerAdmin:
             stranded_queues=stranded_queues,
         )
 
-    def check_redis(self, mesh_size: MeshSize, *, pre: bool) -> Iterator[Finding]:
+    def check_redis(self, mesh_size: MeshSize, *, pre: bool, dev_registry: str) -> Iterator[Finding]:
         """Check Redis's certificates and configuration, then test each Redis command that meshq needs.
 
-        With `pre`, also test whether the services can get their own users.
+        Args:
+            mesh_size: The size of the mesh.
+            pre: Whether to also test that the services can get their own users.
+            dev_registry: The location of the Redis that `meshq dev` uses, or "". That one need not be durable.
         """
         url = self._redis_endpoint.url
         yield from _check_certificates(url.hosts if url.tls else ())
@@ -134,12 +138,21 @@ class ServerAdmin:
             yield from check_redis(info, allows_anonymous_access, mesh_size, datetime.now(UTC))
         except OSError as error:
             yield Finding(CheckStatus.FAILED, "cannot read the Redis server's configuration", str(error))
+        else:
+            if url.location != dev_registry:
+                yield from self._check_durability(info)
         yield from operation_findings
         if self.shared_login:
             yield self._check_shared_login()
             yield SHARED_LOGIN_WARNING
         elif pre:
             yield self._check_service_users()
+
+    def _check_durability(self, primary_info: dict[str, Any]) -> list[Finding]:
+        try:
+            return asyncio.run(check_durability(self._redis_endpoint, primary_info))
+        except OSError as error:
+            return [Finding(CheckStatus.WARNING, "cannot check the replicas", str(error))]
 
     def _check_service_users(self) -> Finding:
         try:

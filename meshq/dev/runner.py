@@ -27,6 +27,7 @@ from meshq.dev.scaling import ReplicaScaler
 from meshq.dev.servers import Backends
 from meshq.dev.state import AlreadyRunningError, RunInfo, StateDirectory
 from meshq.interfaces import RegistryUnavailableError
+from meshq.registry.redis.url import parse_redis_url
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.lock import StorageUnavailableError
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
@@ -157,7 +158,9 @@ class Runner:
             await replica.start_sidecar()
         # `gather` runs this in a task of its own, so that the gateway's log label does not leak into this task.
         await asyncio.gather(self._start_gateway(backends, stack))
-        state_dir.write_run_info(RunInfo(control_url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
+        registry = "" if self._plan.registry == "embedded:" else parse_redis_url(self._plan.registry).location
+        run_info = RunInfo(control_url, os.getpid(), str(self._mesh_file_path), self._plan.mesh, registry)
+        state_dir.write_run_info(run_info)
         self._print_banner(control_url)
 
         stack.push_async_callback(self._tasks.close)

@@ -24,6 +24,8 @@ class RunInfo:
     file: str
     """The path of its mesh.yaml."""
     mesh: str = "default"
+    registry: str = ""
+    """The location of its Redis, without credentials, or "" if the registry is embedded."""
 
 
 class AlreadyRunningError(Exception):
@@ -121,7 +123,13 @@ def read_secret(state_dir: Path) -> str:
 def _read_run_info(file: Path) -> RunInfo | None:
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         data = json.loads(file.read_text("utf-8"))
-        return RunInfo(str(data["control"]), int(data["pid"]), str(data["file"]), str(data.get("mesh", "default")))
+        return RunInfo(
+            control=str(data["control"]),
+            pid=int(data["pid"]),
+            file=str(data["file"]),
+            mesh=str(data.get("mesh", "default")),
+            registry=str(data.get("registry", "")),
+        )
     return None
 
 

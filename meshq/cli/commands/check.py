@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -70,7 +71,7 @@ def check(
     includes the bundled servers' certificates and each service's credentials, through port-forwards to their pods.
     RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set, and the object store if
     MESHQ_BLOB_URL is. Each operation that meshq needs is tested on temporary queues, keys and objects, which is safe on
-    a running mesh.
+    a running mesh. A Redis that can lose acknowledged writes gets a warning, unless it is that of `meshq dev`.
 
     Server-side dry runs find the quotas, LimitRanges and admission rules that would reject injected pods: in the
     labelled namespaces or, with --pre, in all. They use the installed chart values, or the defaults if meshq is not
@@ -143,7 +144,8 @@ def _run_checks(
         servers = ServerAdmin()
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
         consequence = "" if pre else f"\n{WAITING_WITHOUT_REDIS}"
-        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size, pre=pre), consequence)
+        check_redis = partial(servers.check_redis, mesh_size, pre=pre, dev_registry=_find_dev_registry(control))
+        findings_by_group["Redis"] = _collect_findings(check_redis, consequence)
     elif pre:
         if not os.environ.get("MESHQ_BROKER_URL"):
             findings_by_group["Bundled RabbitMQ"] = [_check_bundled_broker(mesh_size, profile)]
@@ -182,6 +184,14 @@ def _get_context_to_check(control: str | None) -> str:
     is_mesh_explicit = "://" in location or location.startswith(CLUSTER_PREFIX) or has_server_url
     is_dev_mesh = not is_mesh_explicit and find_dev_mesh(Path(location).resolve()).run_info is not None
     return "" if is_dev_mesh else get_current_context()
+
+
+def _find_dev_registry(control: str | None) -> str:
+    """Return the location of the registry of the dev mesh in this directory or in `control`, or "" if none runs."""
+    from meshq.dev.state import find_dev_mesh
+
+    run_info = find_dev_mesh(Path(control or os.environ.get("MESHQ_CONTROL_URL", "")).resolve()).run_info
+    return run_info.registry if run_info else ""
 
 
 def _check_mesh(control: str | None, context: str) -> "tuple[dict[str, list[Finding]], MeshSize]":

@@ -5,6 +5,7 @@ import ssl
 
 from redis import exceptions
 
+from meshq.core.acl.permissions import REPLICATION_CHANNEL
 from meshq.registry.redis.url import RedisKind, RedisUrl
 
 URL_ENV_VAR = "MESHQ_REGISTRY_URL"
@@ -39,6 +40,10 @@ class SentinelLoginError(exceptions.ConnectionError):
     """The Sentinels do not let this client run a query."""
 
 
+class ReplicaWaitDeniedError(exceptions.NoPermissionError):
+    """The user may not run the commands with which meshq waits for a replica."""
+
+
 def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
     """Return an error message that names the Redis server, the cause and, where known, the fix.
 
@@ -59,6 +64,11 @@ def _describe_cause(error: BaseException) -> str:
     match _get_root_cause(error):
         case exceptions.AuthenticationError():
             return f"rejected the user or password: check them in {URL_ENV_VAR}"
+        case ReplicaWaitDeniedError():
+            return (
+                "denied PUBLISH or WAIT, with which meshq waits for a replica: add "
+                f"`+wait +publish &{REPLICATION_CHANNEL}` to the user's ACL rules"
+            )
         case exceptions.NoPermissionError() as response_error:
             return f"denied a command: {response_error}; the user lacks permissions (access rights) that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():

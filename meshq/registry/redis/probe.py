@@ -15,7 +15,7 @@ from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
 from meshq.registry.redis.connection import RedisCommand, RedisConnection
-from meshq.registry.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
+from meshq.registry.redis.errors import REDIS_ERRORS, ReplicaWaitDeniedError, describe_error, is_generic_error
 from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.scripts import build_library, function_name, library_name
 from meshq.registry.redis.url import RedisUrl
@@ -54,6 +54,8 @@ async def probe_redis(redis: RemoteRedis, mesh: str) -> list[Finding]:
         if findings[0].status is CheckStatus.OK:
             findings += [*await checker.check_functions(), await checker.check_large_value()]
         return findings
+    except ReplicaWaitDeniedError as error:
+        return [Finding(CheckStatus.FAILED, "cannot wait for a replica", redis.describe_error(error, TIMEOUT_SECONDS))]
     except REDIS_ERRORS as error:
         raise OSError(redis.describe_error(error, TIMEOUT_SECONDS)) from error
     finally:

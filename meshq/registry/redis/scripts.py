@@ -22,6 +22,7 @@ from meshq.registry.redis.connection import RedisCommand, RedisConnection, Redis
 from meshq.registry.redis.errors import (
     REDIS_ERRORS,
     FunctionMissingError,
+    ReplicaWaitDeniedError,
     is_data_error,
     is_generic_error,
 )
@@ -191,6 +192,7 @@ class UnreadableReplyError(RegistryUnavailableError):
 _REGISTRY_ERROR_BY_REDIS_ERROR: dict[type[Exception], type[RegistryUnavailableError]] = {
     ReplyTooLargeError: UnreadableReplyError,
     NoPermissionError: RegistryPermissionError,
+    ReplicaWaitDeniedError: RegistryPermissionError,
 }
 
 

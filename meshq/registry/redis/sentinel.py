@@ -28,7 +28,13 @@ from meshq.registry.redis.connection import (
     create_pool,
     gather_fastest_results,
 )
-from meshq.registry.redis.errors import REDIS_ERRORS, PrimaryNotFoundError, SentinelLoginError, is_generic_error
+from meshq.registry.redis.errors import (
+    REDIS_ERRORS,
+    PrimaryNotFoundError,
+    ReplicaWaitDeniedError,
+    SentinelLoginError,
+    is_generic_error,
+)
 from meshq.registry.redis.records import pairs_to_dict
 from meshq.registry.redis.url import Address, RedisUrl
 from meshq.runtime.tasks import BackgroundTasks
@@ -323,6 +329,8 @@ class PrimaryConnection(ServerConnection):
     async def _execute_and_wait(self, commands: Sequence[RedisCommand]) -> list[Any]:
         *replies, publish_reply, wait_reply = await super().execute([*commands, *_WAIT_FOR_REPLICA])
         for reply in (publish_reply, wait_reply):
+            if isinstance(reply, NoPermissionError):
+                raise ReplicaWaitDeniedError(str(reply))
             if isinstance(reply, Exception):
                 raise reply
         if wait_reply == 0:  # after CLIENT UNBLOCK

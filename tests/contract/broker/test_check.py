@@ -1,12 +1,16 @@
 """`meshq check --pre` on real servers."""
 
 import json
+import os
 import re
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
+from meshq.dev.state import RunInfo, StateDirectory
+from meshq.registry.redis.url import parse_redis_url
 from tests.support.servers.find import dedicated_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis_sets import tls_redis
@@ -57,6 +61,26 @@ def test_preflight_check_passes_on_healthy_servers_and_fails_on_wrong_urls(
     assert result.exit_code == 1
     assert "× virtual host no-such-host does not exist" in result.stdout.splitlines()
     assert "× cannot complete the checks" in result.stdout.splitlines()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_dev_registry", [True, False])
+def test_check_warns_about_lost_writes_unless_the_redis_is_that_of_the_dev_mesh(
+    rabbitmq: Cluster,
+    vhost: str,
+    redis_url: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_dev_registry: bool,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    state = StateDirectory(tmp_path)
+    registry = parse_redis_url(redis_url).location if is_dev_registry else ""
+    state.write_run_info(RunInfo("http://127.0.0.1:1", os.getpid(), "mesh.yaml", registry=registry))
+    result = CliRunner(env=build_environment(rabbitmq, vhost, redis_url)).invoke(app, ["check"])
+    state.release()
+    assert "√ key eviction is off" in result.stdout
+    assert ("can lose acknowledged writes" in result.stdout) != is_dev_registry
 
 
 def test_preflight_check_warns_if_only_the_management_port_is_forwarded(

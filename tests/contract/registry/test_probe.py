@@ -5,9 +5,11 @@ import redis
 
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.diagnostics.findings import CheckStatus, Finding
+from meshq.registry.redis.durability import check_durability
 from meshq.registry.redis.probe import probe_redis
 from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.scripts import build_library
+from tests.support.servers import redis_sets
 from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisServer
 from tests.support.servers.redis_sets import RedisCluster, SentinelDeployment
@@ -92,3 +94,46 @@ async def test_redis_check_passes_on_cluster_and_sentinel(
 ) -> None:
     assert await get_problems(redis_cluster.url) == []
     assert await get_problems(redis_sentinel.url) == []
+
+
+async def get_durability_warnings(url: str, connected_replicas: int = 0) -> list[str]:
+    findings = await check_durability(RemoteRedis(url), {"connected_slaves": connected_replicas})
+    return [f"{finding.message} {finding.hint}" for finding in findings if finding.status is CheckStatus.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("url", "connected_replicas", "cause"),
+    [("redis://r", 0, "no replica"), ("redis://r", 2, "behind a redis:// URL"), ("redis+cluster://r", 2, "Cluster")],
+)
+async def test_redis_without_sentinel_can_lose_writes(url: str, connected_replicas: int, cause: str) -> None:
+    (warning,) = await get_durability_warnings(url, connected_replicas)
+    assert cause in warning
+    assert "Use Sentinel with two replicas" in warning
+
+
+@pytest.mark.long
+async def test_sentinel_with_one_replica_can_lose_writes(redis_sentinel: SentinelDeployment) -> None:
+    (warning,) = await get_durability_warnings(redis_sentinel.url)
+    assert "the Sentinels know 1 replica" in warning
+
+
+@pytest.mark.long
+async def test_sentinel_with_two_replicas_needs_permission_to_wait_equal_priorities_and_all_servers() -> None:
+    with redis_sets.redis_sentinel(replica_count=2) as deployment:
+        assert await get_durability_warnings(deployment.url) == []
+
+        for rules in (["&*", "-wait"], ["resetchannels"]):
+            create_user(deployment.master.url, *rules)
+            (error,) = await get_problems(deployment.url.replace(f":{redis_sets.PASSWORD}@", "probe:secret@"))
+            assert error.message == "cannot wait for a replica"
+            assert "`+wait +publish &meshq:replication`" in error.hint
+
+        replica = deployment.replica
+        with replica.client() as client:
+            client.config_set("replica-priority", 1)
+        (warning,) = await get_durability_warnings(deployment.url)
+        assert f"1 on 127.0.0.1:{replica.port}" in warning
+
+        replica.kill()
+        (warning,) = await get_durability_warnings(deployment.url)
+        assert f"127.0.0.1:{replica.port} does not accept connections" in warning
