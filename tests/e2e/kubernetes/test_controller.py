@@ -33,6 +33,7 @@ from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
+from tests.support.servers.redis_sets import RedisNode, redis_sentinel
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.long]
 
@@ -254,6 +255,28 @@ def test_controller_waits_for_servers_and_changes_secrets_after_a_rotation(world
         eventually(lambda: world.credentials(SHOP, "rotated") != old_credentials)
         assert (logins(old_credentials), logins(world.credentials(SHOP, "rotated"))) == (set(), BOTH)
     eventually(lambda: world.credentials(SHOP, "rotated") == old_credentials)
+
+
+def test_provisioning_continues_while_a_redis_replica_hangs_and_repairs_it_afterwards(world: World) -> None:
+    def list_users(node: RedisNode) -> list[str]:
+        with node.client() as client:
+            return list(client.acl_users())
+
+    world.credentials(HOME, "gateway")
+    marker = next(rule for rule in " ".join(world.redis.acl_list()).split() if rule.startswith("&meshq-controller:"))
+    with redis_sentinel(replica_count=2) as deployment, world.stopped():
+        primary = deployment.master
+        absent = deployment.replica
+        with absent.client() as client:
+            client.execute_command("ACL", "SETUSER", f"{MESH}.removed_gone", "on", "resetchannels", marker)
+        absent.process.pause()
+        world.start(MESHQ_REGISTRY_URL=deployment.url)
+
+        assert "sentinel_password" not in world.provision("undelayed")["registryUrl"]
+        assert f"{MESH}.undelayed_{SHOP}" in list_users(primary)
+        absent.process.resume()
+        eventually(lambda: list_users(absent) == list_users(primary))
+    eventually(lambda: "sentinel" not in world.credentials(HOME, "gateway")["registryUrl"])
 
 
 def test_recreated_namespace_inherits_no_credentials_even_if_the_controller_missed_the_deletion(world: World) -> None:
