@@ -193,10 +193,10 @@ async def lose_statistics(cluster: Cluster, rng: Random) -> None:
 # --- Redis ------------------------------------------------------------------------------------------------------------
 
 
-async def restart_redis(cluster: Cluster, rng: Random, cause: Period | None = None) -> None:
-    """Stop Redis, and start it again with its data."""
+async def restart_redis(cluster: Cluster, rng: Random) -> None:
+    """Stop a Redis that has no replica, and start it again with its data."""
     faults = cluster.harness.faults
-    with cluster.record_period("redis-outage", cause=cause), faults.outage("store"), faults.outage("registry"):
+    with cluster.record_period("redis-outage"), faults.outage("store"), faults.outage("registry"):
         await asyncio.sleep(draw_duration(rng))
         faults.restart_redis()
 
@@ -275,7 +275,7 @@ async def drain_node(cluster: Cluster, rng: Random) -> None:
             for member in node.pods:
                 member.deployment.delete(member)
             await asyncio.gather(
-                restart_redis(cluster, rng, cause=drain),
+                restart_redis(cluster, rng),
                 *[_change_broker_node(cluster, member, drain, silent_seconds=0) for member in node.broker_clients],
             )
 
