@@ -43,7 +43,7 @@ class Cluster:
         self.release_lock = asyncio.Lock()
         """Held during a rollout, because a pipeline deploys one release at a time."""
         self.node_lock = asyncio.Lock()
-        """Held while the node with Redis is drained or lost."""
+        """Held while Redis's primary or its node is replaced, because Redis has only one primary at a time."""
         self.autoscaler: asyncio.Task[None] | None = None
 
     def qualify(self, service: str) -> str:

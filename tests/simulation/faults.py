@@ -22,6 +22,12 @@ OVERLOAD_SECONDS = 40.0
 BROKEN_SECONDS = 60.0
 IDLE_PODS = 3
 BROKER_RECONNECTION_SECONDS = 0.5
+HANDOVER_SECONDS = (1.0, 5.0)
+"""The shortest and the longest pause of a Redis primary that hands over to a replica."""
+ELECTION_SECONDS = (4.0, 10.0)
+"""The shortest and the longest time until a replica replaces a lost primary."""
+MAX_PRIMARY_LAG_SECONDS = 3.0
+"""The time after that within which all processes use the new primary."""
 
 
 def _choose_server(cluster: Cluster, rng: Random) -> Member | None:
@@ -228,17 +234,43 @@ async def flush_redis(cluster: Cluster, _: Random) -> None:
         cluster.harness.faults.lose_registry_data()
 
 
-async def fail_redis_over(cluster: Cluster, rng: Random) -> None:
-    """Promote a replica that lacks the latest writes."""
-    with cluster.record_period("redis-failover"), cluster.harness.faults.stop_replication():
+async def roll_redis_back(cluster: Cluster, rng: Random) -> None:
+    """Lose the latest writes, as a Redis does that acknowledges them before a replica or a disk has them."""
+    with cluster.record_period("redis-rollback"), cluster.harness.faults.stop_replication():
         await asyncio.sleep(rng.choice((0.2, 1, 5)))
+
+
+async def hand_redis_over(cluster: Cluster, rng: Random) -> None:
+    """Stop the primary of a replicated Redis, as a rollout does."""
+    async with cluster.node_lock:
+        await _hand_primary_over(cluster, rng, cause=None)
+
+
+async def fail_redis_over(cluster: Cluster, rng: Random) -> None:
+    """Let the primary of a replicated Redis crash, or cut it off."""
+    async with cluster.node_lock:
+        await _lose_primary(cluster, rng, cause=None, is_silent=rng.random() < 0.7)
+
+
+async def _hand_primary_over(cluster: Cluster, rng: Random, cause: Period | None) -> None:
+    with cluster.record_period("redis-handover", cause=cause), cluster.harness.faults.pause_redis():
+        await asyncio.sleep(rng.uniform(*HANDOVER_SECONDS))
+
+
+async def _lose_primary(cluster: Cluster, rng: Random, cause: Period | None, *, is_silent: bool) -> None:
+    seconds = rng.uniform(*ELECTION_SECONDS)
+    loss = cluster.harness.faults.lose_redis_primary(
+        rng, election_seconds=seconds, max_lag_seconds=MAX_PRIMARY_LAG_SECONDS, is_silent=is_silent
+    )
+    with cluster.record_period("redis-failover", cause=cause), loss:
+        await asyncio.sleep(seconds + MAX_PRIMARY_LAG_SECONDS)
 
 
 # --- nodes ------------------------------------------------------------------------------------------------------------
 
 
 class Node(NamedTuple):
-    """The machine that runs Redis and one of the broker's nodes."""
+    """The machine that runs Redis's primary and one of the broker's nodes."""
 
     pods: list[Member]
     broker_clients: list[Member]
@@ -269,35 +301,29 @@ async def _change_broker_node(cluster: Cluster, member: Member, cause: Period, s
 
 
 async def drain_node(cluster: Cluster, rng: Random) -> None:
-    """`kubectl drain`: the pods get SIGTERM, the broker node closes its connections, and Redis moves with its volume."""
+    """`kubectl drain`: the pods get SIGTERM, the broker node closes its connections, and Redis's primary hands over."""
     async with _use_node(cluster, rng) as node:
         with cluster.record_period("node-drain") as drain:
             for member in node.pods:
                 member.deployment.delete(member)
             await asyncio.gather(
-                restart_redis(cluster, rng),
+                _hand_primary_over(cluster, rng, cause=drain),
                 *[_change_broker_node(cluster, member, drain, silent_seconds=0) for member in node.broker_clients],
             )
 
 
 async def lose_node(cluster: Cluster, rng: Random) -> None:
-    """The machine stops responding. Its pods and Redis, which keeps its data, start again elsewhere."""
-    faults = cluster.harness.faults
+    """The machine stops responding. Its pods start again elsewhere, and Redis fails over."""
     seconds = rng.choice((15, 35, 60))
 
     async def lose_pod(member: Member) -> None:
         with cluster.record_period("kill", member.replica, cause=loss):
             await member.deployment.kill(member, rescheduling_seconds=seconds)
 
-    async def lose_redis() -> None:
-        with cluster.record_period("redis-outage", cause=loss), faults.partition_redis():
-            await asyncio.sleep(seconds)
-            faults.restart_redis()
-
     async with _use_node(cluster, rng) as node:
         with cluster.record_period("node-loss") as loss:
             await asyncio.gather(
-                lose_redis(),
+                _lose_primary(cluster, rng, cause=loss, is_silent=True),
                 *map(lose_pod, node.pods),
                 *[_change_broker_node(cluster, each, loss, BROKER_DETECTION_SECONDS) for each in node.broker_clients],
             )
@@ -328,6 +354,8 @@ FAULTS: dict[str, Action] = {
     "redis-resets": reset_redis_connections,
     "slow-redis": slow_redis_down,
     "redis-flush": flush_redis,
+    "redis-rollback": roll_redis_back,
+    "redis-handover": hand_redis_over,
     "redis-failover": fail_redis_over,
     "node-drain": drain_node,
     "node-loss": lose_node,

@@ -18,6 +18,7 @@ from tests.simulation.scenario import Scenario
 
 INBOUND = "meshq_sidecar.inbound"
 CALLS = "meshq.messaging.calls"
+WAIT_FOR_REPLICA = "tests.support.harness.redis.LostPrimary.wait_for_replica"
 
 
 class PlantedBug(NamedTuple):
@@ -93,6 +94,12 @@ PLANTED_BUGS = {
         f"{INBOUND}.settlement.Settlement.send_failure",
         _skip,
     ),
+    "failover loses acknowledged results": PlantedBug(
+        invariants.job_reaches_final_state,
+        Scenario.parse(seed=1, options="jobs,redis-failover"),
+        WAIT_FOR_REPLICA,
+        _skip,
+    ),
     "limits are ignored": PlantedBug(
         invariants.tenant_concurrency_holds,
         Scenario.parse(seed=0, options="jobs,tenant-concurrency"),
@@ -151,6 +158,12 @@ PLANTED_BUGS = {
         invariants.cancellation_stops_job,
         Scenario.parse(seed=0, options="jobs,slow,cancel,operator-cancel"),
         f"{INBOUND}.layers.jobs.JobTracker._interrupt_cancelled_jobs",
+        _skip,
+    ),
+    "failover loses acknowledged cancellations": PlantedBug(
+        invariants.cancellation_stops_job,
+        Scenario.parse(seed=2, options="jobs,slow,cancel,delay,redis-failover"),
+        WAIT_FOR_REPLICA,
         _skip,
     ),
     "purge does nothing": PlantedBug(

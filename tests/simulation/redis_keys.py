@@ -1,12 +1,11 @@
 """Records what an operator would find in Redis after a run."""
 
-from copy import copy
-
 from meshq.core.delivery.idempotency import DAY_SECONDS
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock
 from tests.simulation.cluster import Cluster
+from tests.support.harness.redis import copy_redis
 
 MAX_RETENTION_SECONDS = 31 * DAY_SECONDS
 """Exceeds the longest retention time, which is that of an operator's pause."""
@@ -17,11 +16,8 @@ async def record_keys(cluster: Cluster) -> None:
 
     The second part runs on a copy with its own clock, because the sidecars' timers make a month too slow.
     """
-    keyspace = cluster.harness.redis.keyspace
     clock = ManualClock(mesh_ms=cluster.harness.now_ms)
-    redis = EmbeddedRedis(clock)
-    redis.keyspace.values = {key: copy(value) for key, value in keyspace.values.items()}
-    redis.keyspace.expiries_ms = copy(keyspace.expiries_ms)
+    redis = copy_redis(cluster.harness.redis, clock)
     cluster.history.idle_keys = _list_keys(redis)
 
     control_plane = RedisRegistry(redis, mesh="default")

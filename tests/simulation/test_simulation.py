@@ -65,7 +65,9 @@ def test_scenarios_use_every_option() -> None:
 @pytest.mark.slow
 def test_same_seed_gives_the_same_timeline_in_two_processes(pool: Executor) -> None:
     scenario = Scenario(
-        seed=1, options=frozenset({*FEATURES, "kill", "rollout", "broker-outage", "redis-failover"}) - {"slow"}
+        seed=1,
+        options=frozenset({*FEATURES, "kill", "rollout", "broker-outage", "redis-rollback", "redis-failover"})
+        - {"slow"},
     )
 
     with create_pool(size=1) as other_pool:

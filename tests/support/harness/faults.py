@@ -21,6 +21,7 @@ from meshq.interfaces import (
 )
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.runtime import sqlite
+from tests.support.harness.redis import LostPrimary
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness
@@ -138,6 +139,27 @@ class FaultInjector:
     def partition_redis(self, pod: "Pod | None" = None) -> InjectedFault:
         """Drop all packets to and from Redis, so that requests time out. Needs `Harness.simulates_remote_redis`."""
         return self._add("redis partition", pod)
+
+    def pause_redis(self) -> InjectedFault:
+        """Hold all round trips, and reset the connections when the fault ends, as a primary does in a planned handover."""
+        return self._add("redis pause", None, on_end=[self.restart_redis])
+
+    def lose_redis_primary(
+        self, rng: random.Random, *, election_seconds: float, max_lag_seconds: float, is_silent: bool
+    ) -> InjectedFault:
+        """Fail a replicated Redis over. Acknowledged writes survive, and any other write may or may not.
+
+        Args:
+            rng: Decides each process's lag, and which unacknowledged writes survive.
+            election_seconds: The time until a replica is promoted.
+            max_lag_seconds: The longest time for which a process uses the old primary after that.
+            is_silent: Whether the old primary still runs commands, without responding, instead of refusing connections.
+                That needs `Harness.simulates_remote_redis`.
+        """
+        primary = LostPrimary(
+            self._harness, rng, election_seconds=election_seconds, max_lag_seconds=max_lag_seconds, is_silent=is_silent
+        )
+        return self._add("lost primary", None, value=primary)
 
     def reset_redis_connections(self, pod: "Pod", rng: random.Random) -> InjectedFault:
         """Fail a third of the round trips, after Redis has run none, some or all of their commands."""
@@ -271,7 +293,7 @@ class FaultInjector:
         self.redis_restart_count += 1
 
     def stop_replication(self) -> InjectedFault:
-        """When the fault ends, undo all writes to Redis since now, like a failover."""
+        """When the fault ends, undo all writes to Redis since now, like a failover to a replica that lacks them."""
         keyspace = self._harness.redis.keyspace
         values = {key: copy(value) for key, value in keyspace.values.items()}
         expiries_ms = copy(keyspace.expiries_ms)

@@ -2,11 +2,14 @@
 
 import asyncio
 import inspect
+import random
 from collections.abc import Sequence
 from contextlib import nullcontext
+from copy import copy
 from typing import TYPE_CHECKING, Any, Literal
 
-from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
+from meshq.interfaces import Clock, RegistryUnavailableError, StoreUnavailableError
+from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.connection import RedisCommand
 
 if TYPE_CHECKING:
@@ -15,6 +18,57 @@ if TYPE_CHECKING:
     from tests.support.harness.pod import Pod
 
 Client = Literal["registry", "store"]
+
+
+def copy_redis(redis: EmbeddedRedis, clock: Clock) -> EmbeddedRedis:
+    duplicate = EmbeddedRedis(clock)
+    duplicate.keyspace.values = {key: copy(value) for key, value in redis.keyspace.values.items()}
+    duplicate.keyspace.expiries_ms = copy(redis.keyspace.expiries_ms)
+    return duplicate
+
+
+class LostPrimary:
+    """The primary that a failover replaces. The harness's Redis stands for the replica that is promoted.
+
+    See `FaultInjector.lose_redis_primary` for the arguments.
+    """
+
+    def __init__(
+        self,
+        harness: "Harness",
+        rng: random.Random,
+        *,
+        election_seconds: float,
+        max_lag_seconds: float,
+        is_silent: bool,
+    ) -> None:
+        self._server = copy_redis(harness.redis, harness.clock)
+        self._harness = harness
+        self._rng = rng
+        self._promoted_at = harness.now + election_seconds
+        self._max_lag_seconds = max_lag_seconds
+        self._is_silent = is_silent
+        self._lag_seconds: dict[Pod | None, float] = {}
+
+    def is_used_by(self, pod: "Pod | None") -> bool:
+        if pod not in self._lag_seconds:
+            self._lag_seconds[pod] = self._rng.uniform(0, self._max_lag_seconds)
+        return self._harness.now < self._promoted_at + self._lag_seconds[pod]
+
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        """Run a round trip, which is a health check if it has no commands. It never succeeds."""
+        if not self._is_silent:
+            raise ConnectionRefusedError("injected loss of the Redis primary")
+        replies = await self._server.execute(commands) if commands else []
+        await self.wait_for_replica(commands)
+        return replies
+
+    async def wait_for_replica(self, commands: Sequence[RedisCommand]) -> None:
+        """Stand in for the client's `WAIT`. Until its promotion, the replica may get commands without confirming them."""
+        is_replicating = self._harness.now < self._promoted_at
+        if is_replicating and (replicated := commands[: self._rng.randint(0, len(commands))]):
+            await self._harness.redis.execute(replicated)
+        await asyncio.Event().wait()  # until the client's timeout
 
 
 class EndpointProxy:
@@ -50,6 +104,8 @@ class ConnectionProxy:
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with self._lock:
             await self._transmit("request")
+            if lost_primary := self._find_lost_primary():
+                return await lost_primary.execute(commands)
             resets = self._faults.hit("redis resets", self._pod)
             if resets and resets.value.random() < 1 / 3:
                 if received := commands[: resets.value.randint(0, len(commands))]:
@@ -62,11 +118,19 @@ class ConnectionProxy:
             if seconds := self._faults.get_latency("redis", self._pod):
                 await asyncio.sleep(seconds)
             await self._transmit("reply")
+            if lost_primary := self._find_lost_primary():  # it has replicated the commands, but sends no replies
+                await lost_primary.execute([])
             return replies
 
     async def check_health(self) -> None:
         await self._transmit("ping")
+        if lost_primary := self._find_lost_primary():
+            await lost_primary.execute([])
         await self._connection.check_health()
+
+    def _find_lost_primary(self) -> LostPrimary | None:
+        loss = self._faults.hit("lost primary", self._pod)
+        return loss.value if loss and loss.value.is_used_by(self._pod) else None
 
     async def _transmit(self, direction: str) -> None:
         has_crashed = self._client == "store" and not self._faults.survives(self._pod, f"store {direction}")
@@ -74,6 +138,11 @@ class ConnectionProxy:
             raise ConnectionRefusedError(f"injected {self._client} outage")
         if self._faults.hit("redis partition", self._pod):
             await asyncio.Event().wait()  # until the client's timeout
+        if pause := self._faults.hit("redis pause", self._pod):
+            has_ended = asyncio.Event()
+            pause.on_end.append(has_ended.set)
+            await has_ended.wait()
+            raise ConnectionResetError("injected handover of the Redis primary")
 
 
 class ClientProxy:
