@@ -343,6 +343,21 @@ async def test_held_jobs_follow_a_rollout_to_the_next_major_version(harness: Har
     assert {(await shop.result(job_id)).status for job_id in job_ids} == {200}
 
 
+async def test_held_jobs_do_not_spin_while_their_instance_has_not_renewed_its_registration(harness: Harness) -> None:
+    shop, _ = await start(harness, {"label": "tenant", "rate": "1/m"})
+    await send(shop, 2, "a")
+    await asyncio.sleep(2)  # the instance of version 1 becomes the dispatcher
+    suspect = await harness.start("ocr", "2.0.0")
+    suspect.app.respond_with()
+    await shop.send("ocr@2", headers={"Meshq-Label": "tenant=a"})
+    harness.faults.latency("store", seconds=0.01)  # lets time pass in a busy loop
+
+    with harness.faults.outage("registry", suspect):
+        await asyncio.sleep(20)
+
+    assert 1 < await suspect.metric("meshq_throttled_total") < 40
+
+
 async def test_instance_without_the_store_wastes_no_turns(harness: Harness) -> None:
     shop, healthy = await start(harness, {"concurrency": 1}, after=1)
     await send(shop, 8)
