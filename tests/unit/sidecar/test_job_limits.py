@@ -368,6 +368,19 @@ async def test_instance_without_the_store_wastes_no_turns(harness: Harness) -> N
     assert len(healthy.app.requests) == 8
 
 
+async def test_permit_of_a_job_that_ends_during_a_redis_handover_is_free_soon_after(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=2)
+    await send(shop, 2)
+    await asyncio.sleep(1)
+    with harness.faults.pause_redis():
+        await asyncio.sleep(2)
+    resumed_at = harness.now
+
+    await harness.until(lambda: len(ocr.app.requests) == 2)
+
+    assert harness.now < resumed_at + 3
+
+
 async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness: Harness) -> None:
     shop, ocr = await start(harness, {"concurrency": 1}, after=40)
     await send(shop, 1)

@@ -195,8 +195,17 @@ class JobLimiter:
         return permit.action is AllowanceAction.RENEW
 
     def _release(self, permit: _Permit) -> None:
+        """Free a permit in the background. If Redis is unavailable, retry until the permit would have expired."""
+
+        async def release() -> None:
+            for _ in range(PERMIT_LEASE_MS // 1000):
+                with suppress(StoreUnavailableError):
+                    await self._write(permit)
+                    return
+                await asyncio.sleep(1)
+
         permit.action = AllowanceAction.RELEASE
-        self._write_in_background(permit)
+        self._context.tasks.start(release(), "release a permit")
 
     async def _renew_permits(self) -> None:
         while self._permits:
