@@ -1,7 +1,7 @@
 """`make bench SUITE=failover`: measure how soon many TLS clients use a new Redis primary, and what that costs.
 
 Three servers and three Sentinels run with the chart's timing. Every client has the sidecar's real Redis connections: it
-sends heartbeats, watches the registry, and writes to the store once a second. The primary and its Sentinel then freeze,
+sends heartbeats, watches the registry, and writes to the store every 5 s. The primary and its Sentinel then freeze,
 as on a machine that loses power. The clients share this machine's processors with the servers.
 """
 
@@ -33,9 +33,11 @@ from tests.fault.deployment import wait_seconds
 from tests.support.servers.redis_sets import MASTER, RedisNode, SentinelDeployment, redis_sentinel
 
 PODS_PER_SERVICE = 5
-QUIET_SECONDS = 20
-FAULT_SECONDS = 40
+QUIET_SECONDS = 15
+FAULT_SECONDS = 30
 SAMPLE_SECONDS = 0.25
+WRITE_INTERVAL_SECONDS = 5
+STARTING_CLIENTS = 10
 
 
 class Client:
@@ -65,7 +67,7 @@ class Client:
 
     async def _write(self) -> None:
         while True:
-            await asyncio.sleep(random.uniform(0.5, 1.5))
+            await asyncio.sleep(random.uniform(0.5, 1.5) * (1 if self._has_write_failed else WRITE_INTERVAL_SECONDS))
             try:
                 await self._store.acquire_lease(self._pod.id, "owner", 60)
                 self._has_write_failed = False
@@ -77,8 +79,8 @@ async def run_clients(url: str, ca: str, numbers: range, started: Queue[None], s
     """Return the monotonic time at which each client last lacked Redis."""
     tls = ssl.create_default_context(cadata=ca)
     clients = [Client(url, tls, number) for number in numbers]
-    for client in clients:
-        await client.start()
+    for first in range(0, len(clients), STARTING_CLIENTS):
+        await asyncio.gather(*(client.start() for client in clients[first : first + STARTING_CLIENTS]))
     gc.freeze()
     gc.disable()  # a collection would stall all clients together
     started.put(None)
@@ -87,8 +89,7 @@ async def run_clients(url: str, ca: str, numbers: range, started: Queue[None], s
         await asyncio.sleep(SAMPLE_SECONDS)
         now = time.monotonic()
         last_failures = [now if client.lacks_redis else at for client, at in zip(clients, last_failures, strict=True)]
-    for client in clients:
-        await client.close()
+    await asyncio.gather(*(client.close() for client in clients))
     return last_failures
 
 
@@ -154,7 +155,7 @@ def main() -> None:
         results = [workers.submit(run_worker, redis.url, ca, numbers, started, stop) for numbers in shares]
         try:
             for _ in shares:
-                started.get(timeout=300)
+                started.get(timeout=120)
             failed_at = fail_over(redis)
         finally:
             stop.put(None)

@@ -319,14 +319,10 @@ class PrimaryConnection(ServerConnection):
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         primary = await self._sentinels.get_usable_primary(accepts_old_report=True)
-        if primary.replica_count >= MIN_REPLICAS_FOR_WAIT:
-            replies = await self._execute_and_wait(commands)
-        else:
+        if primary.replica_count < MIN_REPLICAS_FOR_WAIT:
             replies = await super().execute(commands)
-        await self._sentinels.confirm_primary(primary.address)
-        return replies
-
-    async def _execute_and_wait(self, commands: Sequence[RedisCommand]) -> list[Any]:
+            await self._sentinels.confirm_primary(primary.address)
+            return replies
         *replies, publish_reply, wait_reply = await super().execute([*commands, *_WAIT_FOR_REPLICA])
         for reply in (publish_reply, wait_reply):
             if isinstance(reply, NoPermissionError):
@@ -335,6 +331,8 @@ class PrimaryConnection(ServerConnection):
                 raise reply
         if wait_reply == 0:  # after CLIENT UNBLOCK
             raise ConnectionError("no replica has confirmed the commands")
+        if wait_reply < primary.replica_count:  # one of the others may have been promoted
+            await self._sentinels.confirm_primary(primary.address)
         return replies
 
     async def close(self) -> None:
