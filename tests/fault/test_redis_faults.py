@@ -329,16 +329,25 @@ async def test_replies_are_rejected_if_the_user_may_not_wait_for_a_replica(
 
 
 @pytest.mark.long
-async def test_known_primary_stays_in_use_while_no_sentinel_responds(fault_sentinel: SentinelDeployment) -> None:
-    async with registries(fault_sentinel.url, 1) as (registry,):
+async def test_without_a_majority_of_sentinels_every_replica_must_acknowledge(
+    replicated_redis: SentinelDeployment,
+) -> None:
+    """The client may have been cut off together with the primary, and a missing replica may be its successor."""
+    primary = replicated_redis.master
+    replica = replicated_redis.replica
+    async with registries(replicated_redis.url, 1) as (registry,):
         await registry.snapshot()
-        for sentinel in fault_sentinel.sentinels:
+        for sentinel in replicated_redis.sentinels[1:]:
             sentinel.kill()
-        await asyncio.sleep(REPORT_TTL_SECONDS)
-        with fault_sentinel.servers[0].client() as client:
+        with primary.client() as client:
             client.execute_command("CLIENT", "KILL", "TYPE", "normal")
-
+        await asyncio.sleep(REPORT_TTL_SECONDS)
         await retry_until_available(lambda: registry.register(instance("a")))
+
+        replica.kill()
+        await asyncio.sleep(REPORT_TTL_SECONDS)
+        with pytest.raises(RegistryUnavailableError, match="did not respond"):
+            await registry.snapshot()
 
 
 @pytest.mark.parametrize("back", [False, True], ids=["asked", "answered"])

@@ -49,6 +49,9 @@ async def _check_sentinel_servers(admin: RedisUserAdmin) -> list[Finding]:
         for name, info in replicas.items()
         if info.get("master_link_status") != "up"
     ]
+    primaries = sorted(info_by_server.keys() - replicas.keys())
+    if len(primaries) > 1:
+        outages.append(f"{' and '.join(primaries)} are all primaries: see the Sentinels' log")
     if outages:
         message = f"another failure can stop Redis or lose writes: {pluralize(len(outages), 'server')} unavailable"
         findings.append(Finding(CheckStatus.WARNING, message, "\n".join([*outages, admin.removal_hint])))

@@ -10,9 +10,10 @@ the Sentinels no TLS handshakes, and little additional load.
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 from redis.asyncio.connection import ConnectionPool
@@ -50,12 +51,6 @@ MIN_REPLICAS_FOR_WAIT = 2
 
 _FAILOVER_FLAGS = frozenset({b"o_down", b"failover_in_progress"})
 _FAILOVER_MESSAGE = "the Sentinels are replacing the primary"
-_WAIT_FOR_REPLICA = (
-    # WAIT covers only what precedes the connection's last replicated command. A read, or a retry that changes nothing,
-    # has none, but can return data that no replica has yet. PUBLISH is replicated, and works when Redis is full.
-    RedisCommand(key="", args=("PUBLISH", REPLICATION_CHANNEL, "")),
-    RedisCommand(key="", args=("WAIT", 1, 0)),
-)
 
 
 class Primary(NamedTuple):
@@ -128,21 +123,27 @@ class SentinelClient:
             raise PrimaryNotFoundError(_FAILOVER_MESSAGE)
         return primary
 
-    async def confirm_primary(self, address: Address) -> None:
+    async def confirm_primary(self, address: Address, prove_by_replicas: Callable[[], Awaitable[None]]) -> None:
         """Raise `PrimaryNotFoundError` unless the server that has just replied is still the primary.
 
         Only a report from after a reply counts. An earlier one can be from the moment before a hanging primary was
         found to be down.
+
+        Args:
+            address: The server.
+            prove_by_replicas: Returns once no replica can have been promoted. It is needed if only a minority of the
+                Sentinels responds, which may have been cut off together with the server.
         """
         session = self._get_session()
         now = asyncio.get_running_loop().time()
-        needs_refresh = now >= session.confirmed_at + REPORT_TTL_SECONDS
-        if needs_refresh:
-            await session.refresh()
-        if session.primary is None or session.primary.address != address or not session.primary.is_up:
-            raise PrimaryNotFoundError(_FAILOVER_MESSAGE)
-        if needs_refresh:
-            session.confirmed_at = now
+        if now < session.confirmed_at + REPORT_TTL_SECONDS:
+            session.require_primary(address)
+            return
+        response_count = await session.refresh()
+        session.require_primary(address)
+        if not session.is_majority(response_count):
+            await prove_by_replicas()
+        session.confirmed_at = now
 
     async def list_servers(self) -> list[Address]:
         """Return the primary, and then every other server that a Sentinel knows, including those that are down.
@@ -239,8 +240,11 @@ class _Session:
         """The queries in progress. They outlast their callers, because a cancellation would close the connection."""
         self._tasks = BackgroundTasks()
 
-    async def refresh(self) -> None:
-        """Query all Sentinels. Once a primary is known, wait only for those that have responded the last time."""
+    async def refresh(self) -> int:
+        """Query all Sentinels, and return the number of new reports.
+
+        Once a primary is known, it waits only for the Sentinels that have responded the last time.
+        """
         for sentinel in self.sentinels:
             if sentinel not in self._queries:
                 self._queries[sentinel] = self._tasks.start(self._query(sentinel), "query a Redis Sentinel")
@@ -256,6 +260,14 @@ class _Session:
             if any(awaited[task] in self._reports for task in done):
                 timeout = SLOW_SENTINEL_WAIT_SECONDS
         self.refreshed_at = asyncio.get_running_loop().time()
+        return sum(task.done() and sentinel in self._reports for task, sentinel in awaited.items())
+
+    def is_majority(self, count: int) -> bool:
+        return 2 * count > len(self.sentinels)
+
+    def require_primary(self, address: Address) -> None:
+        if self.primary is None or self.primary.address != address or not self.primary.is_up:
+            raise PrimaryNotFoundError(_FAILOVER_MESSAGE)
 
     def get_error(self) -> Exception:
         """Return why no primary is known. A Sentinel that has responded explains more than one that is unreachable."""
@@ -282,8 +294,7 @@ class _Session:
             return
         primary = _merge_reports(list(self._reports.values()))
         # A minority with an older epoch has been cut off. A majority has been reinstalled.
-        is_majority = 2 * len(self._reports) > len(self.sentinels)
-        if self.primary is None or primary.epoch >= self.primary.epoch or is_majority:
+        if self.primary is None or primary.epoch >= self.primary.epoch or self.is_majority(len(self._reports)):
             self.primary = primary
 
 
@@ -319,21 +330,33 @@ class PrimaryConnection(ServerConnection):
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         primary = await self._sentinels.get_usable_primary(accepts_old_report=True)
-        if primary.replica_count < MIN_REPLICAS_FOR_WAIT:
-            replies = await super().execute(commands)
-            await self._sentinels.confirm_primary(primary.address)
-            return replies
-        *replies, publish_reply, wait_reply = await super().execute([*commands, *_WAIT_FOR_REPLICA])
+        required_count = 1 if primary.replica_count >= MIN_REPLICAS_FOR_WAIT else 0
+        replies, acknowledged_count = await self._execute_and_wait(commands, required_count)
+        if required_count == 0 or acknowledged_count < primary.replica_count:  # a replica may have been promoted
+            await self._sentinels.confirm_primary(primary.address, partial(self._wait_for_all_replicas, primary))
+        return replies
+
+    async def _wait_for_all_replicas(self, primary: Primary) -> None:
+        if primary.replica_count >= MIN_REPLICAS_FOR_WAIT:
+            await self._execute_and_wait((), primary.replica_count)
+
+    async def _execute_and_wait(self, commands: Sequence[RedisCommand], replica_count: int) -> tuple[list[Any], int]:
+        """Return the replies once `replica_count` replicas have the data, and the number of those that have it."""
+        if replica_count == 0:
+            return await super().execute(commands), 0
+        # WAIT covers only what precedes the connection's last replicated command. A read, or a retry that changes
+        # nothing, has none, but can return data that no replica has. PUBLISH is replicated, even when Redis is full.
+        publish = RedisCommand(key="", args=("PUBLISH", REPLICATION_CHANNEL, ""))
+        wait = RedisCommand(key="", args=("WAIT", replica_count, 0))
+        *replies, publish_reply, wait_reply = await super().execute([*commands, publish, wait])
         for reply in (publish_reply, wait_reply):
             if isinstance(reply, NoPermissionError):
                 raise ReplicaWaitDeniedError(str(reply))
             if isinstance(reply, Exception):
                 raise reply
-        if wait_reply == 0:  # after CLIENT UNBLOCK
-            raise ConnectionError("no replica has confirmed the commands")
-        if wait_reply < primary.replica_count:  # one of the others may have been promoted
-            await self._sentinels.confirm_primary(primary.address)
-        return replies
+        if wait_reply < replica_count:  # after CLIENT UNBLOCK
+            raise ConnectionError("the replicas have not acknowledged the commands")
+        return replies, wait_reply
 
     async def close(self) -> None:
         try:

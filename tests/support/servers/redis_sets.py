@@ -295,6 +295,8 @@ def redis_sentinel(
     with redis_host([master_port, *replica_ports, *sentinel_ports, spare_port]) as host:
         options = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
         options |= {"repl-diskless-sync-delay": "0", "repl-timeout": "5", "repl-ping-replica-period": "2"}
+        if replica_count > 1:  # as in the chart
+            options |= {"min-replicas-to-write": "1", "min-replicas-max-lag": "2"}
         replica_options = options | {"replicaof": f"{LOOPBACK} {master_port}"}
         servers = [RedisNode(host, master_port, options, authority=authority)]
         servers += [RedisNode(host, port, replica_options, authority=authority) for port in replica_ports]
