@@ -52,7 +52,7 @@ services:
     volumes: ["rabbitmq-3:/var/lib/rabbitmq"]
 
   redis:
-    image: redis:8.8
+    image: valkey/valkey:9.1
     restart: unless-stopped
     command: ["redis-server", "/etc/redis/redis.conf", "--dir", "/data", "--requirepass", "meshq"]
     environment:

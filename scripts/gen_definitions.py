@@ -33,9 +33,10 @@ def render_definitions() -> str:
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
-def render_compose_file(file: Path, **images: str) -> str:
-    """Return the content of a Compose file with the images `rabbitmq` and `redis`."""
-    return re.sub(r"(?<= image: )\S*(rabbitmq|redis):\S+", lambda match: images[match[1]], file.read_text())
+def render_compose_file(file: Path, *, rabbitmq: str, redis: str) -> str:
+    """Return the content of a Compose file with these server images."""
+    text = re.sub(r"(?<= image: )\S*rabbitmq:\S+", rabbitmq, file.read_text())
+    return re.sub(r"(?<= image: )\S*(redis|valkey):\S+", redis, text)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ uv := $(bin)/python -m scripts.run_uv
 
 # The extended suite and the benchmarks run the pinned server versions from conda-forge if it can. With SERVERS= it uses those on the PATH.
 pinned-version = $(shell sed -n 's/^ *image: $(1):\([0-9.]*\).*/\1/p' broker-config/compose.yaml)
-SERVERS ?= $(if $(shell command -v micromamba 2>/dev/null),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
+SERVERS ?= $(if $(shell command -v micromamba 2>/dev/null),rabbitmq-server=$(call pinned-version,rabbitmq) valkey-server=$(call pinned-version,valkey\/valkey))
 servers := $(if $(SERVERS),$(CURDIR)/.venv/servers-$(firstword $(shell echo '$(SERVERS)' | cksum)))
 servers-path = $(if $(servers),PATH="$(servers)/bin:$$PATH")
 long-environment = $(servers-path) MESHQ_TEST_LONG=1

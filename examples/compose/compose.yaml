@@ -97,7 +97,7 @@ services:
     volumes: ["rabbitmq:/var/lib/rabbitmq"]
 
   redis:
-    image: redis:8.8
+    image: valkey/valkey:9.1
     attach: false
     command: redis-server --dir /data --appendonly yes --requirepass meshq
     environment:

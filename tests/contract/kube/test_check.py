@@ -56,7 +56,7 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
         [
             f"good: Kubernetes {version}",
             "good: you have permission to install meshq",
-            "warning: the cluster has 0 schedulable nodes, but the bundled RabbitMQ needs 3",
+            "warning: the cluster has 0 schedulable nodes, but the bundled servers need 3",
             "good: the default StorageClass is disks",
             "good: the cluster's DNS is in kube-system",
             "good: injected pods are admitted in default",

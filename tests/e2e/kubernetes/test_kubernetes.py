@@ -103,6 +103,16 @@ def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluste
     assert kube.get("secret", "meshq-webhook", "--namespace=versions")["data"] == {"ca.crt": "eA=="}
 
 
+def test_api_server_rejects_a_change_of_redis_replicas(kube: KubernetesCluster) -> None:
+    def render_statefulset(replicas: int) -> str:
+        objects = parse_objects(render_manifests("resized", {"redis": {"replicas": replicas}}))
+        return yaml.safe_dump(objects["StatefulSet", "meshq-redis"])
+
+    kube.make_namespaces("resized")
+    kube.kubectl("apply", "-f", "-", text=render_statefulset(replicas=3))
+    assert "is invalid" in kube.kubectl("apply", "-f", "-", text=render_statefulset(replicas=1), expect_error=True)
+
+
 def test_generated_secrets_are_random_and_never_replaced(kube: KubernetesCluster, tmp_path: Path) -> None:
     kube.make_namespaces("generated")
     kube.kubectl(

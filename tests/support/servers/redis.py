@@ -159,7 +159,12 @@ class RedisServer(RedisDatabases):
 
 
 def find_installed() -> str | None:
-    return shutil.which("redis-server") or shutil.which("valkey-server")
+    """Return the first Redis or Valkey server on the PATH."""
+    for directory in os.get_exec_path():
+        for program in ("redis-server", "valkey-server"):
+            if executable := shutil.which(program, path=directory):
+                return executable
+    return None
 
 
 class InstalledRedis(ExitStack):

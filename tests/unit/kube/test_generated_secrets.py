@@ -35,7 +35,8 @@ def test_client_trusts_bundled_servers_once_their_ca_appears_in_its_directory(tm
     (trusted / "another.crt").write_text(GENERATORS["meshq-tls"]("infra")["ca.crt"])
     (trusted / "bundled.crt").symlink_to(secret / "ca.crt")
 
-    for host in ("meshq-redis.infra", "meshq-rabbitmq.infra", "meshq-rabbitmq-6.meshq-rabbitmq-nodes", "localhost"):
+    pods = ("meshq-redis-2.infra", "meshq-rabbitmq-6.meshq-rabbitmq-nodes")
+    for host in ("meshq-redis.infra", "meshq-rabbitmq.infra", *pods, "localhost"):
         shake_hands(get_context(), secret, host)
     with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
         shake_hands(get_context(), secret, "meshq-rabbitmq.tenant")

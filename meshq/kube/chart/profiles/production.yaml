@@ -14,5 +14,6 @@ rabbitmq:
 redis:
   # Twice `maxmemory`, because Redis forks to rewrite its append-only file.
   resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
+  sentinelResources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   storage: 16Gi
   extraArgs: [--maxmemory, 2gb]

@@ -44,6 +44,15 @@ quote the value, which may contain a password, and cannot explain why two values
 {{- if and $values.rabbitmq.operator (not (include "meshq.bundlesRabbitmq" .)) }}
   {{- $errors = append $errors "rabbitmq.operator: remove it, because it applies only to the bundled RabbitMQ" }}
 {{- end }}
+{{- /* Only `helm install` and `helm upgrade` can look this up. The StatefulSet may be scaled to zero for a backup. */}}
+{{- if include "meshq.bundlesRedis" . }}
+  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "meshq-redis" }}
+    {{- $installed := ternary 3 1 (eq .spec.podManagementPolicy "Parallel") }}
+    {{- if ne $installed (int $values.redis.replicas) }}
+      {{- $errors = printf "redis.replicas: set it to %d, as installed, or follow docs/operate/deploy.md to change it" $installed | append $errors }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if and $values.password (not (include "meshq.bundlesServer" .)) }}
   {{- $errors = append $errors "password: remove it, because it applies only to the bundled servers" }}
 {{- end }}
