@@ -17,12 +17,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.cluster.app import CANCELLED_JOB_DELAY_SECONDS, JOB_SECONDS
-from tests.cluster.commands import TIMEOUT_SECONDS, get_name, kubectl, list_pods, wait_for, wait_for_rollouts
+from tests.cluster.commands import TIMEOUT_SECONDS, get_name, kubectl, list_pods, meshq, wait_for, wait_for_rollouts
 from tests.cluster.installations import MESHQ, NAMESPACES
 from tests.cluster.workloads import SHOP
 
-REDIS_SELECTOR = "app.kubernetes.io/name=meshq-redis"
-EXPECTED_STATUSES = {"call": 200, "keyed call": 200, "job": 202, "delayed job": 202}
+EXPECTED_STATUSES = {"call": 200, "keyed call": 200, "job": 202, "delayed job": 202, "cancellation": 204}
 MAX_EXAMPLES = 10
 
 
@@ -43,13 +42,12 @@ class Event(NamedTuple):
         return f"{_format_time(self.at)} {self.pod} {self.kind} {self.key} {outcome}"
 
 
-class RedisMove(NamedTuple):
-    stopped_at: float
-    started_at: float
+class RedisFailover(NamedTuple):
+    at: float
     running_count: int
-    """The jobs that were running when Redis stopped, in pods that were not evicted with it."""
+    """The jobs that were running then, in pods that were not evicted with the primary."""
     cancelled_count: int
-    """The cancelled jobs that were in the broker then, and became due before Redis had started again."""
+    """The jobs whose cancellation the old primary had stored, and that became due under the new one."""
 
 
 class DrainHistory:
@@ -59,6 +57,7 @@ class DrainHistory:
         self._directory = directory
         self._undo = undo
         self._evicted_at: dict[str, float] = {}
+        self._started_at = time.time()
         self._follow_new_pods()
 
     def drain(self, node: str) -> str:
@@ -137,6 +136,11 @@ class DrainHistory:
         cancelled = self._get_cancelled_jobs()
         return [start for start in self._list_starts() if start.key in cancelled]
 
+    def list_stale_instances(self) -> list[str]:
+        """Return the registered instances of evicted pods. A sidecar that stops in time deregisters."""
+        instances = json.loads(meshq("instances", "--all-namespaces", "--output=json"))
+        return [instance["id"] for instance in instances if instance["id"].startswith(tuple(self._evicted_at))]
+
     def _list_repeats(self) -> list[tuple[Event, Event]]:
         starts = sorted(self._list_starts(), key=lambda start: (start.key, start.at))
         return [(earlier, later) for earlier, later in pairwise(starts) if earlier.key == later.key]
@@ -151,26 +155,26 @@ class DrainHistory:
                 needless.append((earlier, later))
         return needless
 
-    def list_redis_moves(self) -> list[RedisMove]:
+    def list_redis_failovers(self) -> list[RedisFailover]:
         jobs = self._get_requests("job")
         starts = [start for start in self._list_starts() if start.key in jobs]
-        ready_times = [at for at, _ in self._find_lines("meshq-redis", "Ready to accept connections")]
-        moves = []
-        for stopped_at, _ in self._find_lines("meshq-redis", "ready to exit"):
-            started_at = min([at for at in ready_times if at > stopped_at], default=math.inf)
-            surviving = [start for start in starts if self._evicted_at.get(start.pod, math.inf) > stopped_at]
-            running_count = sum(start.at < stopped_at < start.at + JOB_SECONDS for start in surviving)
-            cancelled_count = self._count_cancelled_jobs_due(stopped_at, started_at)
-            moves.append(RedisMove(stopped_at, started_at, running_count, cancelled_count))
-        return moves
+        failovers = []
+        for at, _ in self._find_lines("meshq-redis", "+promoted-slave"):
+            if at < self._started_at:  # the pods may predate this test
+                continue
+            surviving = [start for start in starts if self._evicted_at.get(start.pod, math.inf) > at]
+            running_count = sum(start.at < at < start.at + JOB_SECONDS for start in surviving)
+            cancelled_count = self._count_cancelled_jobs_due(at, math.inf)
+            failovers.append(RedisFailover(at, running_count, cancelled_count))
+        return failovers
 
     def summarize(self) -> Iterator[str]:
-        for move in self.list_redis_moves():
+        for failover in self.list_redis_failovers():
             yield (
-                f"{_format_time(move.stopped_at)} Redis was down for {move.started_at - move.stopped_at:.0f} s, while "
-                f"{move.running_count} jobs ran on other nodes and {move.cancelled_count} cancelled jobs became due"
+                f"{_format_time(failover.at)} Redis failed over while {failover.running_count} jobs ran on other "
+                f"nodes and {failover.cancelled_count} cancelled jobs were not due yet"
             )
-        for kind in (*EXPECTED_STATUSES, "cancellation"):
+        for kind in EXPECTED_STATUSES:
             requests = self._get_requests(kind).values()
             statuses = dict(Counter(request.status for request in requests))
             slowest = max([request.seconds for request in requests], default=0.0)

@@ -48,12 +48,14 @@ INSTALLATION_ANNOTATION = "tests.meshq.io/installation"
 BUILD_ANNOTATION = "tests.meshq.io/build"
 MESHQ_SELECTOR = "app.kubernetes.io/part-of=meshq"
 BROKER_SELECTOR = "app.kubernetes.io/name=meshq-rabbitmq"
+REDIS_SELECTOR = "app.kubernetes.io/name=meshq-redis"
 CLUSTER_SCOPED_KINDS = (
     "apiservices,mutatingwebhookconfigurations,validatingadmissionpolicies,validatingadmissionpolicybindings,"
     "clusterroles,clusterrolebindings,ingressclasses"
 )
 MESHQ_CRDS = ("meshservices.meshq.io", "gatewaypolicies.meshq.io")
 BROKER_NODES = 3
+REDIS_PODS = ("meshq-redis-0", "meshq-redis-1", "meshq-redis-2")
 MAX_UNINSTALL_SECONDS = 240
 
 _failed: set[str] = set()
@@ -258,6 +260,17 @@ def wait_for_broker_cluster() -> None:
         "all brokers to join one cluster",
         lambda nodes: len(nodes) == BROKER_NODES,
     )
+
+
+def run_redis_cli(pod: str, *arguments: str) -> str:
+    """Run redis-cli as the administrator, in a pod of the bundled Redis."""
+    return kubectl("exec", "-n", MESHQ, pod, "--container=redis", "--", "redis-cli", "--tls", "--insecure", *arguments)
+
+
+def find_redis_primary() -> str:
+    """Return the name of the primary's pod, and assert that there is only one."""
+    (primary,) = (pod for pod in REDIS_PODS if run_redis_cli(pod, "role").startswith("master"))
+    return primary
 
 
 def count_restarts(namespace: str, selector: str = "") -> dict[str, int]:

@@ -7,6 +7,7 @@ import time
 import urllib.request
 from base64 import b64decode
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -41,8 +42,16 @@ from tests.cluster.commands import (
     wait_for_rollouts,
     wait_until_empty,
 )
-from tests.cluster.drains import REDIS_SELECTOR, DrainHistory
-from tests.cluster.installations import BROKER_NODES, BROKER_SELECTOR, MESHQ, NAMESPACES, STAGING
+from tests.cluster.drains import DrainHistory
+from tests.cluster.installations import (
+    BROKER_NODES,
+    BROKER_SELECTOR,
+    MESHQ,
+    NAMESPACES,
+    REDIS_PODS,
+    REDIS_SELECTOR,
+    STAGING,
+)
 from tests.cluster.workloads import (
     APP_VOLUME,
     IDEMPOTENT_METHODS,
@@ -143,16 +152,33 @@ def test_bundled_servers_accept_only_tls(mesh: None) -> None:
     assert "{ok,ssl}" in installations.rabbitmqctl("eval", "application:get_env(osiris, replication_transport).")
     assert execute(("kubectl", "exec", "-n", MESHQ, "meshq-redis-0", "--", "redis-cli", "ping")).returncode != 0
 
-    addresses = (f"meshq-rabbitmq.{MESHQ}:5671", f"meshq-rabbitmq.{MESHQ}:15691", f"meshq-redis.{MESHQ}:6379")
+    addresses = [f"meshq-rabbitmq.{MESHQ}:{port}" for port in (5671, 15691)]
+    addresses += [f"{pod}.{MESHQ}:{port}" for pod in REDIS_PODS for port in (6379, 26379)]
     kubectl("exec", "-n", SHOP, "deployment/shop", "--container=meshq", "--", "python3", "-c", TLS_CLIENT, *addresses)
     assert "the bundled servers' certificates are valid until" in meshq("check")
 
 
-def test_check_fails_for_ready_pod_without_credentials(mesh: None, undo: ExitStack) -> None:
+def test_anonymous_clients_of_a_sentinel_can_only_look_up_the_servers(mesh: None) -> None:
+    def send(command: str) -> str:
+        client = ("env", "-u", "REDISCLI_AUTH", "redis-cli", "--tls", "--insecure", "-p", "26379")
+        return kubectl("exec", "-n", MESHQ, REDIS_PODS[0], "--", *client, *command.split())
+
+    assert "PONG" in send("ping")
+    for subcommand in ("master", "get-master-addr-by-name", "replicas"):
+        assert "meshq-redis-" in send(f"sentinel {subcommand} meshq")
+    for command in ("sentinel failover meshq", "sentinel remove meshq", "publish __sentinel__:hello x", "acl list"):
+        assert "NOPERM" in send(command)
+
+
+def stop_controller(undo: ExitStack) -> None:
     replicas = len(list_pods(MESHQ, "app.kubernetes.io/name=meshq-controller"))
     undo.callback(kubectl, "scale", "-n", MESHQ, "deployment/meshq-controller", f"--replicas={replicas}")
     kubectl("scale", "-n", MESHQ, "deployment/meshq-controller", "--replicas=0")
     wait_for_rollouts(MESHQ)
+
+
+def test_check_fails_for_ready_pod_without_credentials(mesh: None, undo: ExitStack) -> None:
+    stop_controller(undo)
     deploy(undo, *make_app("orphan"))
 
     result = execute(meshq_command("check"))
@@ -180,7 +206,7 @@ def test_access_policy_file_works_beside_controller(mesh: None, undo: ExitStack)
     policy = {
         "namespace": SHOP,
         "broker": f"amqps://meshq-rabbitmq.{MESHQ}",
-        "registry": f"rediss://meshq-redis.{MESHQ}",
+        "registry": f"rediss+sentinel://{','.join(f'{pod}.{MESHQ}' for pod in REDIS_PODS)}/meshq",
         "services": {"archive": {"calls": "*"}},
     }
     command = ("exec", "--stdin", "-n", MESHQ, "deployment/meshq-control", "--", "meshq", "policy")
@@ -681,14 +707,16 @@ def test_draining_every_node_fails_nothing_and_repeats_only_interrupted_jobs(
     deploy(undo, service, traffic)
     history = DrainHistory(tmp_path, undo)
     report(f"the logs of all pods are in {tmp_path}")
-    redis_nodes = get_pod_nodes(MESHQ, REDIS_SELECTOR)
-    # Redis's node goes first, so that Redis moves at least twice.
-    nodes = sorted(get_pod_nodes(MESHQ, BROKER_SELECTOR), key=lambda node: node not in redis_nodes)
+    primary_node = find("pod", installations.find_redis_primary(), "-n", MESHQ)["spec"]["nodeName"]
+    # The primary's node goes first, so that Redis fails over at least twice.
+    nodes = sorted(get_pod_nodes(MESHQ, BROKER_SELECTOR), key=lambda node: node != primary_node)
+    stale_instances: set[str] = set()
 
     try:
         for node in nodes:
             history.wait_for_cancelled_jobs()
             report(history.drain(node))
+            stale_instances.update(history.list_stale_instances())
         kubectl("scale", "-n", SHOP, "deployment/traffic", "--replicas=0")
         wait_for_rollouts(SHOP)
         wait_until_empty(history.list_unfinished_jobs, "every accepted job to finish", TIMEOUT_SECONDS / 2)
@@ -699,8 +727,9 @@ def test_draining_every_node_fails_nothing_and_repeats_only_interrupted_jobs(
     assert not history.list_failed_requests()
     assert not history.list_cancelled_starts()
     assert not history.list_needless_repeats()
-    is_exercised = any(move.running_count and move.cancelled_count for move in history.list_redis_moves())
-    assert is_exercised, "Redis never moved while jobs were running and cancelled jobs became due"
+    assert not stale_instances
+    is_exercised = any(each.running_count and each.cancelled_count for each in history.list_redis_failovers())
+    assert is_exercised, "Redis never failed over while jobs were running and cancelled jobs were waiting"
 
 
 @pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
@@ -753,26 +782,92 @@ def test_server_rollouts_that_replace_certificate_and_ca_fail_no_call(
     Client(SHOP, "newcomer").wait_for_call("orders")
 
 
-def test_redis_outage_fails_no_call_even_from_new_pod(mesh: None, undo: ExitStack, report: Report) -> None:
-    def scale_redis(replicas: int) -> None:
-        kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", f"--replicas={replicas}")
-        wait_for_rollouts(MESHQ)
+def stop_redis() -> None:
+    kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", "--replicas=0")
+    wait_until_empty(lambda: list_pods(MESHQ, REDIS_SELECTOR), "Redis to stop")
 
+
+def start_redis() -> None:
+    kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", f"--replicas={len(REDIS_PODS)}")
+
+
+def wait_for_keyed_call() -> None:
+    """Deduplication needs a primary with a replica, and the service's Redis user."""
+    options = {"method": "POST", "headers": {"Idempotency-Key": str(time.time())}}
+    wait_for(lambda: shop.call("orders", **options), "a keyed call", lambda reply: reply.status == 200, TIMEOUT_SECONDS)
+
+
+def test_redis_outage_fails_no_call_even_from_new_pod(mesh: None, undo: ExitStack, report: Report) -> None:
     # The controller needs Redis to create a service's credentials, so the Job's service must exist already.
     run_job(undo, make_job("before-outage", f"{CALL_URL}/orders/work"))
     load = start_load(undo)
-    undo.callback(scale_redis, 1)
-    kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", "--replicas=0")
-    wait_until_empty(lambda: list_pods(MESHQ, "app.kubernetes.io/name=meshq-redis"), "Redis to stop")
+    undo.callback(start_redis)
+    stop_redis()
 
     assert_stays_reachable()
     responses = run_job(undo, make_job("during-outage", f"{CALL_URL}/orders/work"))
     assert [response for response in responses if response.status != 200] == []
-    scale_redis(1)
+    start_redis()
+    wait_for_rollouts(MESHQ)
 
     load.assert_no_failures(report)
-    # Deduplication needs the service's Redis user, which must have survived the restart.
-    shop.wait_for_status(200, f"{CALL_URL}/orders/work", method="POST", headers={"Idempotency-Key": str(time.time())})
+    wait_for_keyed_call()
+
+
+def restart_all_redis_pods() -> None:
+    kubectl("delete", "pods", "-n", MESHQ, f"--selector={REDIS_SELECTOR}")
+
+
+def lose_volume_of_primary() -> None:
+    primary = installations.find_redis_primary()
+    kubectl("delete", "-n", MESHQ, f"pvc/data-{primary}", "--wait=false")
+    installations.run_redis_cli(primary, "client", "pause", "60000", "all")  # keeps the preStop hook from handing over
+    kubectl("delete", "-n", MESHQ, f"pod/{primary}", "--now")
+
+
+def lose_volume_of_primary_while_all_pods_are_stopped() -> None:
+    primary = installations.find_redis_primary()
+    stop_redis()
+    kubectl("delete", "-n", MESHQ, f"pvc/data-{primary}")
+    start_redis()
+
+
+def rotate_redis_password() -> None:
+    """Follows docs/operate/passwords.md."""
+    patch = json.dumps({"stringData": {"password": os.urandom(32).hex()}})
+    kubectl("patch", "secret/meshq-redis", "-n", MESHQ, "--patch-file=/dev/stdin", stdin=patch)
+    restart_all_redis_pods()
+    kubectl("rollout", "restart", "-n", MESHQ, "deployment")
+
+
+@pytest.mark.parametrize(
+    "disrupt",
+    [
+        restart_all_redis_pods,
+        lose_volume_of_primary,
+        lose_volume_of_primary_while_all_pods_are_stopped,
+        rotate_redis_password,
+    ],
+)
+def test_redis_recovers_with_its_data_and_users(
+    mesh: None, undo: ExitStack, report: Report, disrupt: Callable[[], None]
+) -> None:
+    stop_controller(undo)  # it would write the users again
+    undo.callback(start_redis)
+    job = shop.call("orders", method="POST", headers={"Prefer": "respond-async"})
+    result_url = f"http://localhost:3600{job.headers['location']}"
+    result = shop.wait_for_status(200, result_url)
+    users = installations.run_redis_cli(installations.find_redis_primary(), "acl", "users")
+
+    started = time.monotonic()
+    disrupt()
+    wait_for_keyed_call()
+    report(f"a keyed call succeeded after {time.monotonic() - started:.0f} s")
+    wait_for_rollouts(MESHQ)
+
+    assert shop.send(result_url).body == result.body
+    assert [installations.run_redis_cli(pod, "acl", "users") for pod in REDIS_PODS] == [users] * len(REDIS_PODS)
+    assert "connected_slaves:2" in installations.run_redis_cli(installations.find_redis_primary(), "info")
 
 
 def move_caller_off(node: str) -> None:

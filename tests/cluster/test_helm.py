@@ -95,6 +95,11 @@ def test_helm_upgrade_fails_no_call_and_keeps_generated_secrets(mesh: None, undo
     meshq("check")
 
 
+def test_helm_upgrade_rejects_a_change_of_redis_replicas(mesh: None) -> None:
+    with pytest.raises(AssertionError, match=r"redis\.replicas: set it to 3"):
+        run_helm("upgrade", {"redis.replicas": "1"})
+
+
 def test_helm_uninstall_leaves_working_cluster(mesh: None) -> None:
     installations.invalidate()
     run("helm", "uninstall", "meshq", "-n", MESHQ)
