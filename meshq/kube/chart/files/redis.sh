@@ -132,12 +132,12 @@ may_start_as_primary() {
 }
 
 # Takes the primary and the seconds waited. A restarted replica may have old data, so it must not be elected while the
-# primary can still return.
+# primary can still return. An empty one must never be elected, because it would erase the others.
 may_start_as_replica() {
   if is_primary "$1"; then
     copy_users_from "$1"
   else
-    [ "$2" -ge "$PRIMARY_WAIT_SECONDS" ]
+    has_data && [ "$2" -ge "$PRIMARY_WAIT_SECONDS" ]
   fi
 }
 
