@@ -25,7 +25,8 @@ def processes(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iter
 
 
 def orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, SidecarProcess]:
-    orders, shop = processes.pod("orders"), processes.sidecar("shop")
+    orders = processes.pod("orders")
+    shop = processes.sidecar("shop", drain_timeout="1s")  # it waits that long if it stops without Redis
     orders.sidecar.wait_ready()
     shop.wait_ready()
     shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the snapshot")
@@ -68,6 +69,7 @@ def test_sidecars_work_through_a_redis_outage_and_register_again(
     fault_redis.start()  # empty
     shop.wait(lambda: get_orders_state(shop) == "paused", "the new registration")
     assert shop.instances("orders")[0]["pause"]["reason"] == "during the outage"
+    http_request(orders.sidecar.port, "/v1/self/resume", "POST", API_HEADERS)
     shop.wait(
         lambda: http_request(shop.port, accepted.headers["Location"]).status == 201,
         "the job, which waited for Redis",

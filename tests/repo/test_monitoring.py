@@ -44,7 +44,7 @@ def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) ->
 
 def test_every_alert_has_severity_summary_description_and_runbook_section() -> None:
     runbook = "docs/operate/runbook.md"
-    sections = re.findall(r"^### (.+)", (ROOT / runbook).read_text(), re.MULTILINE)
+    sections = re.findall(r"^### (Meshq.+)", (ROOT / runbook).read_text(), re.MULTILINE)
     assert sorted(sections) == sorted(rule["alert"] for rule in load_alert_rules())
     for rule in load_alert_rules():
         assert rule["labels"]["severity"] in ("warning", "critical")

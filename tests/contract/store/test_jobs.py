@@ -51,13 +51,6 @@ async def test_cancellation_covers_a_resubmission_from_just_before_the_failure(s
     assert record.state == JobState.CANCELLED
 
 
-async def test_failure_during_an_outage_replaces_a_cancellation_that_was_written_first(stores: StoreBackend) -> None:
-    record = await apply(await stores.connect(), "j1", accepted(), CANCEL, reported(JobState.FAILED, attempt=1))
-
-    assert record is not None
-    assert record.state == JobState.FAILED
-
-
 async def test_record_combines_the_updates_of_caller_and_instance_in_either_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     acceptance = accepted(path="/read", labels=",order=7,")

@@ -103,10 +103,11 @@ async def test_blocking_query_returns_when_the_sidecar_has_drained(harness: Harn
     await harness.settle()
 
     started_at = harness.now
-    await checkout.terminate()
+    shutdown = checkout.terminate()
 
     assert (await query).status == 200
     assert harness.now - started_at < 0.9
+    await shutdown
 
 
 async def test_invalid_query_is_rejected(harness: Harness) -> None:
