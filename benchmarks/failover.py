@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import gc
 import logging
+import math
 import multiprocessing
 import os
 import random
@@ -18,10 +19,12 @@ import statistics
 import time
 from concurrent.futures import ProcessPoolExecutor
 from queue import Queue
+from typing import NamedTuple
 
 import trustme
 import uvloop
 
+from benchmarks.measure import Host
 from benchmarks.registry import Pod
 from meshq.core.registry.instances import InstanceState
 from meshq.interfaces import StoreUnavailableError
@@ -34,10 +37,22 @@ from tests.support.servers.redis_sets import MASTER, RedisNode, SentinelDeployme
 
 PODS_PER_SERVICE = 5
 QUIET_SECONDS = 15
-FAULT_SECONDS = 30
+FAULT_SECONDS = 45
 SAMPLE_SECONDS = 0.25
 WRITE_INTERVAL_SECONDS = 5
 STARTING_CLIENTS = 10
+
+
+class ClientHistory(NamedTuple):
+    """Times are monotonic."""
+
+    writes: list[tuple[float, float]]
+    """The start and the end of each successful write."""
+    last_failure_at: float
+    """When the store, the heartbeats or the registry watch last lacked Redis."""
+
+    def find_first_write(self, after: float) -> float:
+        return next((ended_at for started_at, ended_at in self.writes if started_at > after), math.inf)
 
 
 class Client:
@@ -48,6 +63,7 @@ class Client:
         service = f"service-{number // PODS_PER_SERVICE}"
         self._pod = Pod(RedisRegistry(endpoint, "bench"), number, service, [service], InstanceState.READY)
         self._store = RedisStore(endpoint, "bench")
+        self.writes: list[tuple[float, float]] = []
         self._has_write_failed = False
         self._tasks = BackgroundTasks()
 
@@ -68,32 +84,33 @@ class Client:
     async def _write(self) -> None:
         while True:
             await asyncio.sleep(random.uniform(0.5, 1.5) * (1 if self._has_write_failed else WRITE_INTERVAL_SECONDS))
+            started_at = time.monotonic()
             try:
                 await self._store.acquire_lease(self._pod.id, "owner", 60)
+                self.writes.append((started_at, time.monotonic()))
                 self._has_write_failed = False
             except StoreUnavailableError:
                 self._has_write_failed = True
 
 
-async def run_clients(url: str, ca: str, numbers: range, started: Queue[None], stop: Queue[None]) -> list[float]:
-    """Return the monotonic time at which each client last lacked Redis."""
+async def run_clients(url: str, ca: str, numbers: range, started: Queue[int], stop: Queue[None]) -> list[ClientHistory]:
     tls = ssl.create_default_context(cadata=ca)
     clients = [Client(url, tls, number) for number in numbers]
     for first in range(0, len(clients), STARTING_CLIENTS):
         await asyncio.gather(*(client.start() for client in clients[first : first + STARTING_CLIENTS]))
     gc.freeze()
     gc.disable()  # a collection would stall all clients together
-    started.put(None)
+    started.put(os.getpid())
     last_failures = [0.0] * len(clients)
     while stop.empty():
         await asyncio.sleep(SAMPLE_SECONDS)
         now = time.monotonic()
         last_failures = [now if client.lacks_redis else at for client, at in zip(clients, last_failures, strict=True)]
     await asyncio.gather(*(client.close() for client in clients))
-    return last_failures
+    return [ClientHistory(client.writes, at) for client, at in zip(clients, last_failures, strict=True)]
 
 
-def run_worker(url: str, ca: str, numbers: range, started: Queue[None], stop: Queue[None]) -> list[float]:
+def run_worker(url: str, ca: str, numbers: range, started: Queue[int], stop: Queue[None]) -> list[ClientHistory]:
     logging.disable(logging.WARNING)  # every client logs the outage
     return uvloop.run(run_clients(url, ca, numbers, started, stop))
 
@@ -105,31 +122,42 @@ def read_usage(node: RedisNode) -> tuple[float, int]:
     return info["used_cpu_user"] + info["used_cpu_sys"], info["total_connections_received"]
 
 
-def measure_phase(name: str, seconds: float, nodes: dict[str, RedisNode]) -> None:
+def measure_phase(name: str, seconds: float, nodes: dict[str, RedisNode], worker_pids: list[int]) -> None:
+    client_cpu_before = sum(map(Host.cpu_seconds, worker_pids))
     usage_before = {role: read_usage(node) for role, node in nodes.items()}
     wait_seconds(seconds)
     for role, node in nodes.items():
         cpu_before, connections_before = usage_before[role]
         cpu_after, connections_after = read_usage(node)
         print(f"| {name} | {role} | {cpu_after - cpu_before:.2f} | {connections_after - connections_before:,} |")
+    client_cpu_after = sum(map(Host.cpu_seconds, worker_pids))
+    print(f"| {name} | All clients | {client_cpu_after - client_cpu_before:.2f} | |")
 
 
-def fail_over(redis: SentinelDeployment) -> float:
+def fail_over(redis: SentinelDeployment, worker_pids: list[int]) -> float:
     """Freeze the primary's pod, print the others' load, and return the monotonic time of the fault."""
     primary = redis.master
     nodes = {f"Server {number}": server for number, server in enumerate(redis.replicas, start=1)}
     nodes |= {f"Sentinel {number}": redis.get_sentinel(server) for number, server in enumerate(redis.replicas, start=1)}
     print("| Phase | Process | CPU, s | New connections |\n|---|---|--:|--:|")
-    measure_phase(f"{QUIET_SECONDS} quiet seconds", QUIET_SECONDS, nodes)
+    measure_phase(f"{QUIET_SECONDS} quiet seconds", QUIET_SECONDS, nodes, worker_pids)
     primary.process.pause()
     redis.get_sentinel(primary).process.pause()
     failed_at = time.monotonic()
-    measure_phase(f"{FAULT_SECONDS} s from the fault", FAULT_SECONDS, nodes)
+    measure_phase(f"{FAULT_SECONDS} s from the fault", FAULT_SECONDS, nodes, worker_pids)
     with nodes["Sentinel 1"].client() as client:
         epoch = client.sentinel_master(MASTER)["config-epoch"]
         memory = client.info().get("used_memory_rss")
     print(f"\nElections: {epoch}" + (f". A Sentinel's memory: {memory / 2**20:.0f} MiB" if memory else ""))
     return failed_at
+
+
+def print_times(name: str, seconds: list[float]) -> None:
+    late_count = sum(each >= FAULT_SECONDS for each in seconds)
+    print(
+        f"{name}: {min(seconds):.1f} to {max(seconds):.1f} s after the fault, median {statistics.median(seconds):.1f} s. "
+        f"Not within {FAULT_SECONDS} s: {late_count:,} of {len(seconds):,} clients"
+    )
 
 
 def main() -> None:
@@ -154,16 +182,13 @@ def main() -> None:
         shares = [range(first, client_count, worker_count) for first in range(worker_count)]
         results = [workers.submit(run_worker, redis.url, ca, numbers, started, stop) for numbers in shares]
         try:
-            for _ in shares:
-                started.get(timeout=120)
-            failed_at = fail_over(redis)
+            worker_pids = [started.get(timeout=120) for _ in shares]
+            failed_at = fail_over(redis, worker_pids)
         finally:
             stop.put(None)
-        seconds = [at - failed_at for result in results for at in result.result()]
-    print(
-        f"{client_count:,} clients used the new primary after {min(seconds):.1f} to {max(seconds):.1f} s "
-        f"(median {statistics.median(seconds):.1f} s)"
-    )
+        histories = [history for result in results for history in result.result()]
+    print_times("First write", [history.find_first_write(after=failed_at) - failed_at for history in histories])
+    print_times("Last failure", [history.last_failure_at - failed_at for history in histories])
 
 
 if __name__ == "__main__":
