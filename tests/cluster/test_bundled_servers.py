@@ -867,7 +867,12 @@ def test_redis_recovers_with_its_data_and_users(
 
     assert shop.send(result_url).body == result.body
     assert [installations.run_redis_cli(pod, "acl", "users") for pod in REDIS_PODS] == [users] * len(REDIS_PODS)
-    assert "connected_slaves:2" in installations.run_redis_cli(installations.find_redis_primary(), "info")
+    # If the restart has caused a failover, the Sentinels demote the replaced primary about 10 s later.
+    wait_for(
+        lambda: any("connected_slaves:2" in installations.run_redis_cli(pod, "info") for pod in REDIS_PODS),
+        "a primary with two replicas",
+        timeout=TIMEOUT_SECONDS,
+    )
 
 
 def move_caller_off(node: str) -> None:
