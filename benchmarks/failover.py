@@ -2,7 +2,11 @@
 
 Three servers and three Sentinels run with the chart's timing. Every client has the sidecar's real Redis connections: it
 sends heartbeats, watches the registry, and writes to the store every 5 s. The primary and its Sentinel then freeze,
-as on a machine that loses power. The clients share this machine's processors with the servers.
+as on a machine that loses power.
+
+The clients share this machine's processors with the servers, and 1,000 of them need more than two cores to reconnect.
+`--scale 5` models them on a small machine: it runs a fifth of the clients, and gives each surviving server and Sentinel
+a fifth of a core.
 """
 
 import argparse
@@ -14,10 +18,14 @@ import multiprocessing
 import os
 import random
 import resource
+import signal
 import ssl
 import statistics
+import threading
 import time
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from queue import Queue
 from typing import NamedTuple
 
@@ -41,6 +49,7 @@ FAULT_SECONDS = 45
 SAMPLE_SECONDS = 0.25
 WRITE_INTERVAL_SECONDS = 5
 STARTING_CLIENTS = 10
+TIME_SLICE_SECONDS = 0.004
 
 
 class ClientHistory(NamedTuple):
@@ -122,6 +131,32 @@ def read_usage(node: RedisNode) -> tuple[float, int]:
     return info["used_cpu_user"] + info["used_cpu_sys"], info["total_connections_received"]
 
 
+@contextmanager
+def throttled(nodes: Iterable[RedisNode], scale: int) -> Iterator[None]:
+    """Let each process run for only one of every `scale` time slices."""
+    pids = []
+    for node in nodes:
+        with node.client() as client:
+            pids.append(client.info("server")["process_id"])
+    stop = threading.Event()
+
+    def throttle() -> None:
+        while scale > 1 and not stop.wait(TIME_SLICE_SECONDS):
+            for pid in pids:
+                os.kill(pid, signal.SIGSTOP)
+            time.sleep((scale - 1) * TIME_SLICE_SECONDS)
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
 def measure_phase(name: str, seconds: float, nodes: dict[str, RedisNode], worker_pids: list[int]) -> None:
     client_cpu_before = sum(map(Host.cpu_seconds, worker_pids))
     usage_before = {role: read_usage(node) for role, node in nodes.items()}
@@ -134,7 +169,7 @@ def measure_phase(name: str, seconds: float, nodes: dict[str, RedisNode], worker
     print(f"| {name} | All clients | {client_cpu_after - client_cpu_before:.2f} | |")
 
 
-def fail_over(redis: SentinelDeployment, worker_pids: list[int]) -> float:
+def fail_over(redis: SentinelDeployment, worker_pids: list[int], scale: int) -> float:
     """Freeze the primary's pod, print the others' load, and return the monotonic time of the fault."""
     primary = redis.master
     nodes = {f"Server {number}": server for number, server in enumerate(redis.replicas, start=1)}
@@ -144,7 +179,8 @@ def fail_over(redis: SentinelDeployment, worker_pids: list[int]) -> float:
     primary.process.pause()
     redis.get_sentinel(primary).process.pause()
     failed_at = time.monotonic()
-    measure_phase(f"{FAULT_SECONDS} s from the fault", FAULT_SECONDS, nodes, worker_pids)
+    with throttled(nodes.values(), scale):
+        measure_phase(f"{FAULT_SECONDS} s from the fault", FAULT_SECONDS, nodes, worker_pids)
     with nodes["Sentinel 1"].client() as client:
         epoch = client.sentinel_master(MASTER)["config-epoch"]
         memory = client.info().get("used_memory_rss")
@@ -165,7 +201,9 @@ def main() -> None:
         prog="python -m benchmarks.failover", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--clients", type=int, default=1000)
-    client_count = parser.parse_args().clients
+    parser.add_argument("--scale", type=int, default=1, help="divides the clients and each server's CPU time")
+    arguments = parser.parse_args()
+    client_count = arguments.clients // arguments.scale
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # the servers inherit it
     worker_count = os.cpu_count() or 1
@@ -183,7 +221,7 @@ def main() -> None:
         results = [workers.submit(run_worker, redis.url, ca, numbers, started, stop) for numbers in shares]
         try:
             worker_pids = [started.get(timeout=120) for _ in shares]
-            failed_at = fail_over(redis, worker_pids)
+            failed_at = fail_over(redis, worker_pids, arguments.scale)
         finally:
             stop.put(None)
         histories = [history for result in results for history in result.result()]
