@@ -323,7 +323,7 @@ async def test_failing_instance_loses_its_partitions_until_it_recovers(harness: 
 
 
 async def test_later_event_waits_for_one_that_runs_on_an_instance_without_the_broker(harness: Harness) -> None:
-    pods = [await start(harness, seconds=30, **ORDERED) for _ in range(2)]
+    pods = [await start(harness, seconds=25, **ORDERED) for _ in range(2)]
     for _ in range(2):
         await pods[0].publish("scanned", headers={"Meshq-Key": "a"})
     await harness.settle()
@@ -333,7 +333,33 @@ async def test_later_event_waits_for_one_that_runs_on_an_instance_without_the_br
     with harness.faults.outage("broker", holder):
         await harness.until(lambda: not holder.app.in_flight)
         assert not other.app.requests
-        await harness.until(lambda: len(other.app.requests) == 2)
+        await asyncio.sleep(15)
+        assert len(other.app.requests) == 1, "the first event has succeeded, and is not repeated"
+
+
+@pytest.mark.parametrize("kind", ["job", "event"])
+@pytest.mark.parametrize("symptom", ["timeout", "health check"])
+async def test_message_in_which_the_app_hangs_holds_up_only_its_own_key(
+    harness: Harness, kind: str, symptom: str
+) -> None:
+    timeout = "5s" if symptom == "timeout" else "1h"
+    hanging = await start(harness, MESHQ_APP_TIMEOUT=timeout, MESHQ_APP_HEALTH="/health", **ORDERED)
+    hanging.app.handler = None  # it never responds
+    key, other_key = [key for key in map(str, range(100)) if topology.get_partition(key) == 0][:2]
+    for number, each_key in enumerate([key, key, other_key]):
+        headers = {"Meshq-Key": each_key, "X-Number": str(number)}
+        await (hanging.send("ocr", headers=headers) if kind == "job" else hanging.publish("scanned", headers=headers))
+    first = await hanging.app.next_request()
+    first.ignore_disconnect()
+    healthy = await start(harness, **ORDERED)
+    if symptom == "health check":
+        hanging.app.health_status = 503
+
+    await asyncio.sleep(30)
+    assert [request.headers["X-Number"] for request in healthy.app.requests] == ["2"]
+    first.respond()
+    await asyncio.sleep(15)
+    assert [request.headers["X-Number"] for request in list_requests([hanging, healthy])] == ["0", "2", "1"]
 
 
 async def test_slow_job_postpones_the_handover_instead_of_blocking_its_partition(harness: Harness) -> None:

@@ -4,6 +4,9 @@ Such a queue has one consumer at a time, and is given up in a *handover*: no fur
 finish, and then the consumer unsubscribes and requeues the rest together. RabbitMQ keeps their order only if the next
 consumer fetches them all, so the prefetch never changes. Messages that do not fit into memory are fetched again later.
 
+A handover does not wait for a message in which the app hangs. That one is requeued while it runs, as after a lost
+connection, and its lease keeps the next consumer from starting it or any later message with its key.
+
 The queue is usually a *partition*, which this instance also hands over if it has another owner (see `siblings`).
 """
 
@@ -126,12 +129,16 @@ class OrderedConsumer(QueueConsumer):
     def _continue_handover(self) -> None:
         """Give up the queue, unless a message is active: another instance would start later ones with its key."""
         waiting = self.list_waiting()
-        if len(waiting) < len(self._held):
+        hanging = self._context.admission.list_hanging(self._held)
+        if len(waiting) + len(hanging) < len(self._held):
             for message in waiting:
                 self._cancel_task(message)
             return
         self._state = _State.UNSUBSCRIBED
         self._unsubscribe()
+        for handle in hanging:
+            handle.delivery.requeue()
+            handle.requeue_later_copies()
         for message in waiting:  # only requeueing all of them keeps their order
             self._requeue(message)
 
