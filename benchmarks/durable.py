@@ -174,13 +174,13 @@ def _drain_with_pika(queue: str, options: Sequence[str], bench: BenchEnvironment
 def _drain_into_http_app(
     queue: str, load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]
 ) -> Sample:
-    """The sender keeps running, and the measurement lasts until it has stored the last result."""
+    """The measurement lasts until Redis has the last result."""
     port, count = free_port(), bench.count // (JOB_BACKLOG_DIVISOR if queue == WORK_QUEUE else 1)
     worker_settings = {**settings, **mesh.app_settings(port), "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}
     with _start_sender(settings) as sender, redis.Redis.from_url(bench.get_plain_redis_url(settings)) as store:
 
         def has_all_results() -> bool:
-            return queue != WORK_QUEUE or len(store.keys("*:result:*")) >= count
+            return queue != WORK_QUEUE or len(store.keys("*:result")) >= count
 
         run(_http_load_command(sender, load, f"--count={count}"), check=True, timeout=300)
         with (

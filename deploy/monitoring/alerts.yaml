@@ -185,7 +185,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Redis is at {{ $value | humanizePercentage }} of its memory limit"
-          description: "New jobs get no record, and results wait from 90%. Raise `maxmemory`."
+          description: "New jobs get no record from 85%, and no job starts from 90%. Raise `maxmemory`."
           runbook_url: docs/operate/runbook.md#meshqredismemoryhigh
       - alert: MeshqRedisConnectionsHigh
         expr: max(meshq_redis_connections / meshq_redis_max_connections) > 0.8

@@ -1,4 +1,4 @@
-"""Sweeps the object store for the services of deleted namespaces, which can no longer do that themselves."""
+"""Sweeps the object store for services that cannot do so themselves: they have scaled to zero, or were deleted."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -7,12 +7,12 @@ from meshq.core.delivery.blob_keys import BlobKey
 from meshq.core.names import get_namespace
 from meshq.core.protocol.topology import get_queue_namespace
 from meshq.interfaces import QueueStats
-from meshq.messaging.blob_sweeper import BlobSweeper
+from meshq.messaging.blob_sweeper import BlobSweeper, is_plain_result
 
 
 @dataclass(eq=False, kw_only=True)
 class OperatorBlobSweeper(BlobSweeper):
-    """Also sweeps the objects of every namespace that has neither a queue nor a registered service.
+    """Also sweeps all expired results, and the objects of every namespace without a queue or a registered service.
 
     Attributes:
         list_queues: Returns all of the mesh's queues, or None if the broker cannot list them.
@@ -22,7 +22,12 @@ class OperatorBlobSweeper(BlobSweeper):
 
     async def _sweep_all(self) -> None:
         await self.sweep()
-        writers = {BlobKey.parse(info.key).writer async for info in self.blob_store.list(prefix="")}
+        writers = set()
+        async for info in self.blob_store.list(prefix=""):
+            key = BlobKey.parse(info.key)
+            writers.add(key.writer)
+            if is_plain_result(key):
+                await self.delete_result_if_expired(info)
         all_queues = await self.list_queues()
         if not all_queues:
             return

@@ -80,7 +80,7 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
             f"nothing was deleted, because the registry {reason}: check that MESHQ_REGISTRY_URL and MESHQ_MESH "
             "belong to this broker's mesh"
         )
-    # Keep the results queue of a client-only app. The app leaves the registry when it stops, but results of its calls
+    # Keep the results queue of a client-only app. The app leaves the registry when it stops, but callbacks for its jobs
     # may still arrive. Unlike a service that serves calls, it has no call queue.
     serving_services = set[str]()
     for _, name in parsed_queues:

@@ -237,7 +237,7 @@ _NOT_STARTED_TEXTS = {
 }
 _STEP_TEMPLATES = {
     "spooled": "stored in the sender's spool until the broker accepts it",
-    "result": "the result was received: {detail}",
+    "result": "the outcome was stored: {detail}",
     "replayed": "an operator replayed it",
     "waited": "waited in the queue",
     "repeated": "deduplicated, because {detail}",

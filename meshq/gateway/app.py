@@ -51,8 +51,6 @@ CONFIG_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for changes to the configuration file and the files that it references."""
 NEW_KEYS_WAIT_SECONDS = 1.0
 """How long a new configuration waits for the keys of a new token issuer, whose tokens get 503 until they arrive."""
-ASYNC_RESULT_CONCURRENCY = 512
-"""The gateway's MESHQ_APP_CONCURRENCY, which sets the prefetch count for the results of async requests."""
 MAX_REPORTED_ERROR_CHARS = 1000
 """Maximum length of the error text that the gateway reports in its instance metadata."""
 MAX_BACKEND_CLIENTS = 4096
@@ -162,7 +160,6 @@ class Gateway:
             app_port=None,
             subscribe=(),
             port=loaded_config.config.listeners[0].port,
-            app_concurrency=ASYNC_RESULT_CONCURRENCY,
         )
         self._settings = settings
         memory = MemoryBudget(settings.max_memory)

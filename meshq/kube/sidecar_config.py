@@ -37,7 +37,7 @@ ACME_SOLVER_LABEL = "acme.cert-manager.io/http01-solver"
 EXIT_MARGIN_SECONDS = 5
 """Seconds of the pod's termination grace period reserved for exiting after the drain, but at most half of it."""
 SETTLEMENT_MARGIN_SECONDS = 5
-"""Seconds by which a raised drain timeout exceeds the app's longest timeout, to publish the last result."""
+"""Seconds by which a raised drain timeout exceeds the app's longest timeout, to store the last result."""
 
 OPTION_ANNOTATIONS = {
     "inject": (

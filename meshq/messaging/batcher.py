@@ -100,10 +100,6 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
 
     While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
     a timer that would delay a single item.
-
-    With `max_linger_seconds`, a batch of several items is followed by a pause, so that the next batch is larger. After
-    `n` items that took `t` seconds, the pause is `min(max_linger_seconds, (n - 1) * t)`. There is none after a full batch,
-    or if the operation is instant, as in `TestMesh`. The batch's callers do not wait for it.
     """
 
     def __init__(
@@ -111,10 +107,8 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         run: Callable[[KeyT, list[ItemT]], Awaitable[ResultT]],
         max_items: int,
         tasks: BackgroundTasks,
-        max_linger_seconds: float = 0,
     ) -> None:
         self._run = run
-        self._max_linger_seconds = max_linger_seconds
         self._tasks = tasks
         self._max_items = max_items
         self._unsent: dict[KeyT, list[_Submission[ItemT, ResultT]]] = {}
@@ -130,19 +124,14 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         return result
 
     async def _send_all(self, destination: KeyT) -> None:
-        loop = asyncio.get_running_loop()
         while entries := self._unsent[destination]:
             self._unsent[destination] = []
-            started_at = loop.time()
             batches = split_into_batches(entries, lambda entry: entry.size_bytes, self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
             if len(sends) == 1:
                 await sends[0]  # saves a task
             else:
                 await asyncio.gather(*sends)
-            if self._max_linger_seconds and 1 < len(entries) < self._max_items:
-                elapsed_seconds = loop.time() - started_at
-                await asyncio.sleep(min(self._max_linger_seconds, elapsed_seconds * (len(entries) - 1)))
         del self._unsent[destination]
 
     async def _complete(self, destination: KeyT, batch: list[_Submission[ItemT, ResultT]]) -> None:

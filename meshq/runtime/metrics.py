@@ -105,7 +105,11 @@ EVENT_COUNTERS = {
     "event_forwarded": ("events_forwarded", "Events forwarded to the major version that the route policy selected"),
     "purged": ("purged", "Messages other than jobs that were dropped on delivery because of an earlier purge"),
     "event_filtered": ("events_filtered", "Events that did not match a subscription's filter"),
-    "result_unroutable": ("results_unroutable", "Results dropped because the caller's results queue no longer exists"),
+    "result_unroutable": (
+        "results_unroutable",
+        "Callbacks dropped because the caller's results queue no longer exists",
+    ),
+    "result_not_stored": ("results_not_stored", "Results of which only the status was stored, for lack of quota"),
     "broker_lost": ("broker_reconnects", "Times that the publishing connection to the broker was lost"),
 }
 """The counter name (without `meshq_` and `_total`) and the help text for each event."""

@@ -207,6 +207,12 @@ async def restart_redis(cluster: Cluster, rng: Random) -> None:
         faults.restart_redis()
 
 
+async def fill_redis(cluster: Cluster, rng: Random) -> None:
+    """Let other data take Redis's memory. For jobs, that is an outage, and so a worse fault."""
+    with cluster.record_period("redis-outage"), cluster.harness.faults.fill_redis(0.95):
+        await asyncio.sleep(draw_duration(rng))
+
+
 async def cut_redis_connection(cluster: Cluster, rng: Random) -> None:
     if member := _choose_server(cluster, rng):
         with cluster.record_period("redis-cut", member.replica), cluster.harness.faults.partition_redis(member.pod):
@@ -350,6 +356,7 @@ FAULTS: dict[str, Action] = {
     "nack": change_queue_leader,
     "statistics-outage": lose_statistics,
     "redis-outage": restart_redis,
+    "redis-full": fill_redis,
     "redis-cut": cut_redis_connection,
     "redis-resets": reset_redis_connections,
     "slow-redis": slow_redis_down,

@@ -411,7 +411,7 @@ class AmqpBroker:
         """Wait until the topology that publishing depends on has been declared on the consuming connection.
 
         Publishing to a missing exchange would close the channel and lose all of its messages in flight. A missing queue
-        loses data silently: an event would be confirmed without reaching its event log, and a job's result would have
+        loses data silently: an event would be confirmed without reaching its event log, and a job's callback would have
         no results queue to go to. Only the first connection waits for the queues, so that a queue without a leader
         cannot delay a reconnection.
         """

@@ -127,7 +127,7 @@ async def get_job(job: MessageId, mesh: Mesh) -> Any:
 
 @operator_router.get("/v1/jobs/{job}/result", response_model=models.JobResult, responses=error_responses(404))
 async def get_job_result(job: MessageId, mesh: Mesh) -> Any:
-    """Return the result of a job that has succeeded or failed, while its caller stores it. A 404 gives the reason."""
+    """Return the result of a job that has succeeded or failed, while it is stored. A 404 gives the reason."""
     return await mesh.job_admin.describe_result(await mesh.job_admin.find(job))
 
 

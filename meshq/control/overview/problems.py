@@ -53,6 +53,7 @@ _EFFECTS = {
     "failures": ("circuit", "retrying", "dead", "not-consuming", "backlog", "timeouts"),
     "circuit": ("not-consuming", "backlog"),
     "consumer-timeout": ("not-consuming", "backlog"),
+    "redis-full": ("not-consuming", "backlog"),
     "retrying": ("dead",),
     "not-consuming": ("timeouts",),
     "slow": ("slow-calls", "backlog", "timeouts"),
@@ -514,6 +515,15 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
                 f"`meshq instances {_get_service_name(service)}` shows the affected instances. "
                 "Check their logs, or replace them."
             ),
+            service=_get_service_name(service),
+            topic=version["topic"],
+        )
+    if counts[AdmissionReason.REDIS_FULL]:
+        yield MeshProblem(
+            name=f"redis-full:{subject}",
+            severity=CRITICAL,
+            summary=f"The jobs of {label} are waiting for room in Redis.",
+            detail=_describe_admission([AdmissionReason.REDIS_FULL]),
             service=_get_service_name(service),
             topic=version["topic"],
         )

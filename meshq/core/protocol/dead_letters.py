@@ -61,7 +61,7 @@ BODY_LOST = "body-lost"
 BODY_DENIED = "body-denied"
 """Dead-letter reason: the message refers to a stored body that does not belong to it."""
 UNSENDABLE = "unsendable"
-"""Dead-letter reason: the broker permanently rejected a spooled message or a result."""
+"""Dead-letter reason: the broker permanently rejected a spooled message, or the result for a callback."""
 DELIVERY_LIMIT = "delivery-limit"
 """Dead-letter reason: the broker's delivery limit was reached, because no sidecar settled the message."""
 QUEUE_GONE = "queue-gone"
@@ -116,7 +116,7 @@ class DeadLetterEntry(NamedTuple):
     body: bytes
     """The body of the original broker message."""
     records: tuple[Record, ...]
-    """The records in `body`; empty if it is undecodable. Only job results are validly batched."""
+    """The records in `body`; empty if it is undecodable. A valid durable message has one."""
     status: int | None = None
     """The status of the app's last response."""
     excerpt: bytes = b""

@@ -58,9 +58,9 @@ def dead_letter_queue(topic: str) -> str:
 
 
 def unreported_dead_letter_key(topic: str) -> str:
-    """Return the routing key for the dead letter of a job whose caller has not been sent a result.
+    """Return the routing key for the dead letter of a job whose failure is not recorded yet.
 
-    It routes to the dead-letter queue, and also to the service's results queue, whose consumer reports the failure.
+    It routes to the dead-letter queue, and also to the service's results queue, whose consumer records the failure.
     """
     return f"meshq.{topic}.unreported"
 
@@ -171,7 +171,7 @@ def results_queue(service: str) -> str:
 
 
 def callbacks_queue(service: str) -> str:
-    """Return the name of the queue in which stored results wait to be posted to the app. Its kind is `results`."""
+    """Return the name of the queue in which callbacks wait to be posted to the app. Its kind is `results`."""
     return f"meshq.{service}.callbacks"
 
 

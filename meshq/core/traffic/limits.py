@@ -111,7 +111,7 @@ T = TypeVar("T")
 
 MAX_BATCH_BYTES = 64 * 1024
 MAX_BATCH_REPLIES = 50
-"""The maximum number of replies or results in a batch."""
+"""The maximum number of replies in a batch."""
 MAX_BATCH_CALLS = 16
 
 

@@ -160,11 +160,10 @@ def describe_destination(exchange: str, key: str) -> str:
 def may_drop_if_unroutable(publication: Publication) -> bool:
     """Return whether it is normal for the message to reach no queue.
 
-    An event may have no subscribers, and a result's caller may be gone. But a native event for the default exchange
-    ("") names one queue, which must exist.
+    An event may have no subscribers. But a native event for the default exchange ("") names one queue, which must exist.
     """
     if publication.native_properties is None:
-        return publication.exchange in (topology.EVENTS_EXCHANGE, topology.REPLIES_EXCHANGE)
+        return publication.exchange == topology.EVENTS_EXCHANGE
     return publication.kind == "event" and bool(publication.exchange)
 
 

@@ -77,6 +77,8 @@ class Keyspace:
         self.expiries_ms = SortedSet()
         self.on_change: Callable[[bytes, Iterable[bytes]], None] = noop
         """Receives each key that changes, with the affected fields or members."""
+        self.memory_info = "maxmemory:0"
+        """The reply to INFO memory. The memory in use is not measured."""
         self._now_ms = 0
 
     def set_time(self, now_ms: int) -> None:
@@ -128,7 +130,7 @@ class Keyspace:
 
     @_command
     def info(self, section: bytes = b"") -> bytes:
-        sections = {b"memory": "maxmemory:0", b"stats": "evicted_keys:0"}
+        sections = {b"memory": self.memory_info, b"stats": "evicted_keys:0"}
         return f"\r\n{sections.get(section, '')}\r\n".encode()
 
     @_command

@@ -1,6 +1,6 @@
 """Decodes the deliveries from durable queues, and disposes of those that cannot be decoded.
 
-A delivery holds one request, or a batch of job results. A delivery in a newer wire format is *deferred*: it is
+A delivery holds one request, or the result of a job with a callback. A delivery in a newer wire format is *deferred*: it is
 wrapped in an *envelope* that names its original sender, and returns to the queue later (see `version_skew`). An
 envelope fails the first decoding, because it is no request, and is then unwrapped and decoded again.
 """
@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from meshq.core.delivery.results import Result
 from meshq.core.names import OPERATOR_NAME
-from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, UnsupportedWireVersionError
 from meshq.core.protocol.topology import parse_published_event
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
 from meshq.core.subscriptions.routing import matches_binding_pattern
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq_sidecar.inbound.context import InboundContext
@@ -30,8 +30,6 @@ from meshq_sidecar.inbound.version_skew import MAX_DEFERRAL_MS, unwrap_delivery
 
 logger = logging.getLogger(__name__)
 
-Results = list[Response | ErrorReply]
-
 
 class DecodedRequest(NamedTuple):
     """A request with its parsed version selector."""
@@ -42,10 +40,10 @@ class DecodedRequest(NamedTuple):
 
 def decode_or_settle(
     context: InboundContext, source: QueueSource, delivery: Delivery, can_accept: bool
-) -> DecodedRequest | Results | None:
-    """Return the delivery's request or its job results.
+) -> DecodedRequest | Result | None:
+    """Return the delivery's request or job result.
 
-    An undecodable delivery is deferred or dead-lettered, and the result is None. It is requeued instead if `can_accept`
+    An undecodable delivery is deferred or dead-lettered, and None is returned. It is requeued instead if `can_accept`
     is False, which means that the consumer has unsubscribed or is out of memory.
     """
     if source.subscriber and _is_other_event(source.event_pattern, *delivery.published_to):
@@ -125,14 +123,10 @@ def _is_own(context: InboundContext, delivery: Delivery) -> bool:
     return not context.verifies_callers or delivery.user_id in (context.identity.service, OPERATOR_NAME)
 
 
-def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) -> DecodedRequest | Results:
-    records = decode_delivery(delivery, source)
-    results = [record for record in records if isinstance(record, Response | ErrorReply)]
-    if source.holds_results and len(results) == len(records):
-        if len(results) > MAX_BATCH_REPLIES:  # each takes a task, which the memory budget does not count
-            raise DecodeError(f"a message may hold {MAX_BATCH_REPLIES} results, but has {len(results)}")
-        return results
-    record = get_only_record(records)
+def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) -> DecodedRequest | Result:
+    record = get_only_record(decode_delivery(delivery, source))
+    if source.holds_results and isinstance(record, Result):
+        return record
     if (source.holds_results or source.holds_callbacks) and not _is_own(context, delivery):  # a forged callback
         raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
     request, selector = parse_request(record, source)

@@ -26,7 +26,7 @@ class QueueSource(NamedTuple):
     holds_calls: bool = False
     """Whether the queue holds request-reply calls."""
     holds_results: bool = False
-    """Whether the queue holds the results of this service's own jobs, which are stored whatever the app's state."""
+    """Whether the queue holds the results that have a callback, which are consumed whatever the app's state."""
     holds_callbacks: bool = False
     """Whether the queue holds the requests that post those results to the app."""
     format: Format | None = None

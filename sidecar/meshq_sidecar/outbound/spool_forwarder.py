@@ -12,7 +12,7 @@ are therefore scored per destination, and a message goes to this service's dead-
 `MAX_REJECTION_SCORE`. Further messages for that destination get one attempt each, until it accepts one. If
 dead-lettering fails too, the destination is suspended: its messages stay on disk for a minute and the others continue. A
 message that fails again after the suspension no longer holds back the others for its destination. An unroutable event
-or result has no recipient, so it is counted and dropped.
+has no recipient, so it is counted and dropped.
 
 `Publisher` subtracts the time in the spool from the delay of a message that has a due time. A deadline is checked by
 the receiver. For a message to an external AMQP client, it is checked here.
@@ -336,8 +336,7 @@ class SpoolForwarder:
             may_be_dropped = not attempt.is_dead_letter and may_drop_if_unroutable(attempt.record.publication)
             if outcome is not PublishOutcome.UNROUTABLE or not may_be_dropped:
                 return False
-            is_result = attempt.record.publication.kind == "result"
-            self._metrics.count("result_unroutable" if is_result else "event_unrouted")
+            self._metrics.count("event_unrouted")
             self._remove(attempt.record)
         if self._rejection_scores:
             self._rejection_scores.pop(self._get_attempted_destination(attempt), None)

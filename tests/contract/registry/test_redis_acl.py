@@ -18,7 +18,7 @@ from meshq.core.acl import permissions
 from meshq.core.acl.permissions import REPLICATION_CHANNEL
 from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
-from meshq.core.job_updates import Accept, Cancel, Report
+from meshq.core.job_updates import Accept, Cancel, Keep, Report
 from meshq.core.jobs import JobQuery, JobState
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
@@ -39,7 +39,6 @@ from meshq.interfaces import (
     KeyState,
     RegistryPermissionError,
     RegistryUnavailableError,
-    RequestRecord,
     StoreUnavailableError,
 )
 from meshq.messaging.full_backlogs import REPORT_SCOPE
@@ -58,7 +57,7 @@ from tests.contract.registry.backends import (
     make_instance,
 )
 from tests.contract.registry.redis_backends import RedisServersRegistryBackend
-from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS
+from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, read_job
 from tests.support.servers.redis import RedisDatabases
 from tests.support.users import MESH, RedisUsers
 
@@ -153,15 +152,18 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             assert await store.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.DONE, b"yes")
             await callers_store.add_signing_key("shop", b"key", LONG_TTL_SECONDS)
             assert await callers_store.list_signing_keys("shop") == {b"key"}
-            await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
-            await store.update_jobs("orders", "shop", {"r": Report(state=JobState.SUCCEEDED, instance="a")})
-            assert await callers_store.get_job("orders", "shop", "r") is not None
+            await callers_store.update_jobs("orders", "shop", {"r": Accept()})
+            assert await callers_store.list_callees("shop") == {"orders"}
+            assert await store.reserve_result("orders", "shop", size=6, ttl_ms=0)
+            await store.update_jobs(
+                "orders", "shop", {"r": Report(state=JobState.SUCCEEDED, instance="a", result=b"result")}
+            )
+            await callers_store.update_jobs("orders", "shop", {"r": Keep(result_ttl_ms=0)})
+            assert await read_job(callers_store, "r") == (JobState.SUCCEEDED, b"result")
             assert await callers_store.update_jobs("orders", "shop", {"r2": Cancel(cancelled_by="caller")})
             assert await store.update_jobs(
                 "orders", "shop", {"r2": Report(state=JobState.QUEUED, instance="a", lease_until_ms=1)}
             )
-            await callers_store.put_result("shop", "r", "orders", b"result", 200)
-            assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
             assert await store.acquire_lease(replay.lease_key, "a", LONG_TTL_SECONDS)
             for name in (
@@ -213,7 +215,7 @@ async def test_service_can_evict_but_not_read_the_responses_of_another(
                     other.execute_command(*command)  # type: ignore[no-untyped-call]
 
         await shop.unpin_responses("origin")
-        await shop.put_result("shop", "r", "orders", bytes(6000), 200)
+        assert await shop.reserve_result("shop", "front", size=6000, ttl_ms=0)
 
         assert await orders.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
 
@@ -225,16 +227,14 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await registry.sync_subscriptions("orders", [PAID])
         await store.acquire_key(KEY, "a", LONG_TTL_SECONDS)
         await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
-        await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
-        await store.update_jobs("orders", "billing", {"r": Accept()})
-        await store.put_result("orders", "r", "shop", b"result", 200)
-        await store.extend_results("orders", ["r"], LONG_TTL_SECONDS)
+        await store.update_jobs("billing", "orders", {"r": Accept()})
+        await store.update_jobs("billing", "orders", {"r": Report(state=JobState.SUCCEEDED, result=b"result")})
         await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
         orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"quota" not in key}
         assert len(orders_data) >= 7
         response_keys = [key for key in orders_data if key.startswith(b"meshq:")]
-        assert len(response_keys) == 9
+        assert len(response_keys) == 8
         forbidden_commands: list[tuple[Any, ...]] = [
             *((command, key) for key in response_keys for command in ("GET", "HGETALL", "DUMP")),
             *(("XREAD", "STREAMS", key, 0) for key in response_keys),
@@ -245,7 +245,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
             ("ZADD", "mq:{test:orders}:lease", 0, "a"),
             ("HSET", "mq:{test:orders}:paused", "a", "x"),
             ("SET", "meshq:test:dedup:{orders}:guessed", "d=200paid"),
-            ("HSET", "meshq:test:usage:{quota}:orders:bytes", "total", 2**28),
+            ("HSET", "meshq:test:usage:{quota}:orders:shop", "total", 2**28),
             ("DEL", "mq:{test}:services"),
             ("XADD", "mq:{test:}:decisions", "*", "topics", "[1]"),
             ("SREM", "mq:{test}:services", "orders"),
@@ -324,7 +324,7 @@ async def test_missing_lua_functions_are_reported_when_user_cannot_load_them(use
         async with users.sidecar(OPERATOR_NAME) as (control, _):
             await control.snapshot()
         await registry.register(make_instance())
-        assert await store.get_request("orders", "r") is None
+        assert await store.get_job("orders", "shop", "r") is None
 
 
 async def test_corrupt_data_from_one_service_does_not_hide_other_services(

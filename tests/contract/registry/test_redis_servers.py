@@ -14,6 +14,8 @@ import redis
 
 from meshq import backends
 from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.job_updates import Accept
+from meshq.core.jobs import JobState
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import InstanceLoad, InstanceState
@@ -27,7 +29,6 @@ from meshq.interfaces import (
     Registry,
     RegistryPermissionError,
     RegistryUnavailableError,
-    RequestRecord,
     Store,
     StoreUnavailableError,
 )
@@ -41,7 +42,7 @@ from meshq.runtime.clock import SystemClock
 from meshq.runtime.tls import ReloadingTlsContext
 from tests.contract.broker.backends import eventually
 from tests.contract.registry.backends import WATCH_TIMEOUT_SECONDS, get_only_instance, make_instance, start_watch
-from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS
+from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, finish_job, read_job
 from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import MASTER, PASSWORD, RedisCluster, SentinelDeployment, TlsRedis, tls_redis
@@ -109,8 +110,11 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
         assert await store.acquire_key(IdempotencyKey(f"service-{n}", "k", "d"), "you", LONG_TTL_SECONDS) == KeyLookup(
             KeyState.DONE, b"yes"
         )
-        await store.put_result("shop", f"r{n}", f"service-{n}", b"result", 200)
-        assert await store.get_request("shop", f"r{n}") == RequestRecord(b"result", f"service-{n}")
+        await store.update_jobs(f"service-{n}", "shop", {"r": Accept()})
+        assert await store.reserve_result(f"service-{n}", "shop", size=6, ttl_ms=0)
+        await finish_job(store, "r", b"result", service=f"service-{n}")
+        assert await read_job(store, "r", service=f"service-{n}") == (JobState.SUCCEEDED, b"result")
+    assert await store.trim_histories() == []
 
 
 # --- restricted users -------------------------------------------------------------------------------------------------

@@ -7,6 +7,8 @@ from typing import Any
 import redis.asyncio
 
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.job_updates import Report
+from meshq.core.jobs import JobState
 from meshq.interfaces import Store
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.remote import RemoteRedis
@@ -18,6 +20,18 @@ SHORT_TTL_SECONDS = 0.3
 LONG_TTL_SECONDS = 600.0
 TIMEOUT_SECONDS = 60.0
 """Operation timeout, generous because the machine may be busy."""
+
+
+async def finish_job(store: Store, job_id: str, result: bytes, ttl_ms: int = 0, service: str = "orders") -> None:
+    """Report the success of a job that `shop` has sent."""
+    report = Report(state=JobState.SUCCEEDED, overrides_lease=True, result=result, result_ttl_ms=ttl_ms)
+    await store.update_jobs(service, "shop", {job_id: report})
+
+
+async def read_job(store: Store, job_id: str, service: str = "orders") -> tuple[JobState | None, bytes | None]:
+    """Return the state and the result of a job that `shop` has sent."""
+    record, result = await store.get_result(service, "shop", job_id)
+    return None if record is None else record.state, result
 
 
 class StoreBackend(ABC):

@@ -11,15 +11,22 @@ import pytest
 
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
 from meshq.core.delivery.principal import hash_parts
-from meshq.core.job_updates import Accept, Cancel, Read, Report
-from meshq.core.jobs import JobQuery, JobState
-from meshq.interfaces import KeyLookup, KeyState, RequestRecord, Store, StoreFullError, StoreUnavailableError
+from meshq.core.job_updates import Accept, Cancel, Report
+from meshq.core.jobs import JobQuery, JobRecord, JobState
+from meshq.interfaces import KeyLookup, KeyState, Store, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.remote import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from tests.contract.broker.backends import eventually
-from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
+from tests.contract.store.backends import (
+    LONG_TTL_SECONDS,
+    SHORT_TTL_SECONDS,
+    TIMEOUT_SECONDS,
+    RedisStoreBackend,
+    finish_job,
+    read_job,
+)
 from tests.contract.store.test_job_limits import HOUR_MS, allowances_of, take
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.servers.redis import RedisServer
@@ -39,9 +46,11 @@ def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
         lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS),
         lambda: store.complete_key(IdempotencyKey("orders", "k", "d"), "a", b"yes", 200, LONG_TTL_SECONDS),
         lambda: store.release_key(IdempotencyKey("orders", "k", "d"), "a"),
-        lambda: store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS),
-        lambda: store.put_result("shop", "r", "orders", b"result", 200),
-        lambda: store.get_request("shop", "r"),
+        lambda: store.reserve_result("orders", "shop", size=LARGE_RESPONSE_BYTES, ttl_ms=0),
+        lambda: store.update_jobs(
+            "orders", "shop", {"r": Report(state=JobState.SUCCEEDED, result=b"result"), "r2": Accept()}
+        ),
+        lambda: read_job(store, "r"),
         lambda: store.update_jobs("orders", "shop", {"r": Cancel(cancelled_by="caller")}),
         lambda: store.get_job("orders", "shop", "r"),
         lambda: store.acquire_lease("copy", "a", LONG_TTL_SECONDS),
@@ -77,7 +86,7 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
         assert await store.acquire_lease("back", "b", LONG_TTL_SECONDS) is False
-        assert await store.get_request("shop", "r") is None, "Redis lost its data"
+        assert await store.get_job("orders", "shop", "r") is None, "Redis lost its data"
     finally:
         await store.close()
 
@@ -186,65 +195,29 @@ async def test_lua_functions_are_reloaded_after_function_flush(stores: RedisStor
         await client.function_flush()
     outcomes = await asyncio.gather(*(operation() for operation in all_operations(store)))
     assert outcomes[0] == KeyLookup(KeyState.DONE, b"yes")
-    assert outcomes[5] == RequestRecord(b"result", "orders")
+    assert outcomes[5] == (JobState.SUCCEEDED, b"result")
 
 
 async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: RedisServer) -> None:
     backend, key = RedisStoreBackend(fault_redis.url), IdempotencyKey("orders", "k", "d")
     store = await backend.connect()
     try:
-        await store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS)
         assert await store.acquire_key(key, "a", LONG_TTL_SECONDS) == NEW
         async with backend.redis() as client:
             await client.config_set("maxmemory", 1)
             for write in (
-                store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS),
-                store.put_result("shop", "r2", "orders", b"result", 200),
-                store.put_result("shop", "r", "orders", bytes(2**20), 200),
                 store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
                 store.put_offset("new", 1, LONG_TTL_SECONDS),
             ):
                 with pytest.raises(StoreFullError, match=r"is full and rejects writes: raise its maxmemory$"):
                     await write
-            operations = all_operations(store)
-            del operations[3]  # record_accepted
-            for operation in operations:
+            for operation in all_operations(store):
                 await operation()
-            assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             assert await store.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
-
-            await store.update_jobs("ocr", "shop", {f"j{n}": Accept() for n in range(200)})
-            assert sum((await store.count_jobs(JobQuery(service="ocr"), 0)).values()) == 100
-            running = {"held": Report(state=JobState.RUNNING, instance="a", lease_until_ms=4_000_000_000_000)}
-            await store.update_jobs("ocr", "shop", running)
-            await store.update_jobs("ocr", "shop", {"held": Cancel(cancelled_by="caller")})
-            assert (await store.update_jobs("ocr", "shop", running))["held"].cancelled_by == "caller"
 
             await client.execute_command("ACL", "SETUSER", "default", "-info")
             with pytest.raises(StoreFullError):
                 await store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
-            with pytest.raises(StoreFullError):
-                await store.put_result("shop", "r2", "orders", b"result", 200)
-            await client.config_set("maxmemory", 0)
-    finally:
-        await backend.close()
-
-
-async def test_exhausted_shared_quota_refuses_only_a_service_beyond_its_guaranteed_share(
-    fault_redis: RedisServer,
-) -> None:
-    backend = RedisStoreBackend(fault_redis.url)
-    store = await backend.connect()
-    try:
-        await store.put_result("busy", "large", "orders", bytes(2**22), 200)
-        async with backend.redis() as client:
-            await client.setrange("other data", 2**23, "x")
-            await client.hset("meshq:test:{quota}:bytes", mapping={"total": 2**28, str(10**9): 2**28})
-            used_bytes = (await client.info("memory"))["used_memory"]
-            await client.config_set("maxmemory", int(used_bytes / 0.85))
-            await store.put_result("quiet", "r", "orders", bytes(1000), 200, quota_factor=1)
-            with pytest.raises(StoreFullError, match="quota"):
-                await store.put_result("busy", "r", "orders", bytes(1000), 200, quota_factor=1)
             await client.config_set("maxmemory", 0)
     finally:
         await backend.close()
@@ -262,28 +235,23 @@ async def test_cached_response_makes_room_for_a_result_in_a_nearly_full_redis(fa
             await client.setrange("other data", 2**23, "x")  # keeps the responses within their quota
             used_bytes = (await client.info("memory"))["used_memory"]
             await client.config_set("maxmemory", int(used_bytes / 0.97))
-            await store.put_result("shop", "r", "orders", bytes(1000), 200)
+            assert await store.reserve_result("orders", "shop", size=1000, ttl_ms=0)
+            assert (await client.info("memory"))["used_memory"] < 0.9 * used_bytes / 0.97
             await client.config_set("maxmemory", 0)
-        assert await store.get_request("shop", "r") == RequestRecord(bytes(1000), "orders")
     finally:
         await backend.close()
 
 
-async def test_quotas_follow_maxmemory_and_a_result_frees_its_record(fault_redis: RedisServer) -> None:
+async def test_quota_follows_maxmemory(fault_redis: RedisServer) -> None:
     backend = RedisStoreBackend(fault_redis.url)
-    backend.retention = RetentionLimits(max_bytes=1000, max_pending_calls=1)
+    backend.retention = RetentionLimits(max_bytes=1500)
     store = await backend.connect()
     try:
-        await store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS)
-        with pytest.raises(StoreFullError):
-            await store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS)
-        with pytest.raises(StoreFullError):
-            await store.put_result("shop", "r", "orders", bytes(1000), 200, quota_factor=1)
+        assert not await store.reserve_result("orders", "shop", size=1000, ttl_ms=0)
         async with backend.redis() as client:
             await client.config_set("maxmemory", "1gb")
-            await store.put_result("shop", "r", "orders", bytes(1000), 200, quota_factor=1)
+            assert await store.reserve_result("orders", "shop", size=1000, ttl_ms=0)
             await client.config_set("maxmemory", 0)
-        await store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS)
     finally:
         await backend.close()
 
@@ -338,16 +306,12 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
 ) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
-    await store.get_offset("copy")  # it follows the announcement of the result, which nothing awaits
     async with stores.redis() as client:
         await client.config_resetstat()
-        starts = (store.update_jobs("orders", "shop", {f"r{n}": Read()}) for n in range(100))
-        accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
-        results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
-        await asyncio.gather(*starts, *accepts, *results)
-        await store.get_offset("copy")
-        # update_jobs, reserve_quota; report_history, record_accepted, put_result; announce_results and the last read.
-        assert await count_function_calls(client) == 7
+        leases = (store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in range(100))
+        reads = (read_job(store, f"r{n}") for n in range(100))
+        await asyncio.gather(*leases, *reads)
+        assert await count_function_calls(client) == 2
 
 
 async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> None:
@@ -364,14 +328,12 @@ async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> 
 async def test_writes_are_rejected_when_the_write_queue_exceeds_its_byte_limit(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     result = bytes(LARGE_RESPONSE_BYTES)
-    calls = [
-        store.put_result("shop", f"r{n}", "orders", result, 200) for n in range(MAX_PENDING_BYTES // len(result) + 2)
-    ]
+    calls = [finish_job(store, f"r{n}", result) for n in range(MAX_PENDING_BYTES // len(result))]
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     errors = [outcome for outcome in outcomes if outcome is not None]
     assert 1 <= len(errors) <= 10
     assert all(isinstance(outcome, StoreUnavailableError) and "write queue" in str(outcome) for outcome in errors)
-    assert await store.get_request("shop", "r0") == RequestRecord(result, "orders")
+    assert await read_job(store, "r0") == (JobState.SUCCEEDED, result)
 
 
 async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(stores: RedisStoreBackend) -> None:
@@ -407,8 +369,7 @@ async def test_job_record_with_invalid_utf8_counts_as_missing(stores: RedisStore
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     async with stores.redis() as client:
-        (key,) = await client.keys("*:job:*")
-        await client.set(key, b"\x92\xa6queued\xa1\xff")
+        await client.set("meshq:test:job:{orders/shop}:r", b"\x91\xa1\xff", xx=True)
     assert await store.get_job("orders", "shop", "r") is None
 
 
@@ -421,8 +382,9 @@ async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
     async with stores.redis() as client:
         keys = {key.decode() for key in await client.keys()}
         lasting = {key for key in keys if await client.pttl(key) < 0}
-    of_services = {"dedup:{orders}:k", "req:{shop}:r", "result:{shop}:r", "leader:{copy}"}
+    of_services = {"dedup:{orders}:k", "callees:{shop}:names", "leader:{copy}"}
     of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{quota}:jobs"}
+    of_services |= {"job:{orders/shop}:r:result", "job:{orders/shop}:r2", "jobs:{orders/shop}:unfinished"}
     of_services |= {"jobs:{orders/shop}:changes", "jobs:{orders/shop}:outcomes"}
     response_id = hash_parts(b"k", b"d", b"a")
     of_services |= {f"response:{{quota}}:orders:{response_id}", "{quota}:cache", "{quota}:cache:orders"}
@@ -430,10 +392,8 @@ async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
         "{quota}:bytes",
         "{quota}:bytes-cached",
         "{quota}:bytes-cached:orders",
-        "{quota}:bytes:shop",
-        "{quota}:tombstones",
-        "usage:{quota}:shop:bytes",
-        "usage:{quota}:shop:pending",
+        "{quota}:bytes:orders",
+        "usage:{quota}:orders:shop",
         "offset:{copy}",
     }
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}
@@ -445,7 +405,6 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     other = RedisStore(RemoteRedis(stores.url), "other", timeout=TIMEOUT_SECONDS)
     try:
-        assert await other.get_request("shop", "r") is None
         assert await other.get_job("orders", "shop", "r") is None
     finally:
         await other.close()
@@ -459,21 +418,31 @@ async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_ot
         await client.set("meshq:test:jobs:{orders/evil}:unfinished", "not an index")
     jobs, gaps = await store.list_jobs(JobQuery(), 7)
     assert ([job.id for job in jobs], gaps.missed_ms) == (["shop-1"], 7)
+    assert (await store.count_jobs(JobQuery(), 7))[JobState.QUEUED] == 1
 
 
 @pytest.mark.parametrize("new_field", ["", 0])
-async def test_jobs_are_listed_when_a_later_release_has_appended_a_field(
+async def test_field_that_a_later_release_has_appended_is_kept_and_does_not_affect_scans(
     stores: RedisStoreBackend, new_field: object
 ) -> None:
     store = await stores.connect()
-    await store.update_jobs("orders", "shop", {"top": Accept(), "child": Accept(root="top", parent="top")})
+    jobs = {f"top-{n}": Accept(created_ms=2) for n in range(100)} | {"child": Accept(created_ms=1, parent="top-1")}
+    await store.update_jobs("orders", "shop", jobs)
     async with stores.redis() as client:
         for key in await client.keys("meshq:test:job:*"):
             await client.set(key, msgpack.packb([*msgpack.unpackb(await client.get(key)), new_field]))
+        await store.update_jobs(
+            "orders", "shop", {"child": Cancel(cancelled_by="caller"), "top-1": Cancel(cancelled_by="caller")}
+        )
+        assert msgpack.unpackb(await client.get("meshq:test:job:{orders/shop}:child"))[
+            len(JobRecord.__struct_fields__) :
+        ] == [new_field]
 
-    for job_id, is_child in (("top", False), ("child", True)):
-        jobs, _ = await store.list_jobs(JobQuery(is_child=is_child), now_ms=0)
-        assert [job.id for job in jobs] == [job_id]
+        await client.config_resetstat()
+        children, _ = await store.list_jobs(JobQuery(is_child=True, limit=1), now_ms=0)
+        assert [job.id for job in children] == ["child"]
+        assert await count_function_calls(client) == 3, "Redis itself rejects the other jobs: one scan for each index"
+    assert len((await store.list_jobs(JobQuery(is_child=False, limit=200), now_ms=0)).jobs) == 100
 
 
 async def test_number_of_limit_buckets_is_bounded_and_idle_ones_are_freed(stores: RedisStoreBackend) -> None:

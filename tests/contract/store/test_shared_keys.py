@@ -6,8 +6,9 @@ import pytest
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_updates import Accept, Cancel
 from meshq.core.jobs import JobQuery, JobState
-from meshq.interfaces import RequestRecord, Store
-from tests.contract.store.backends import LONG_TTL_SECONDS, RedisStoreBackend
+from meshq.core.protocol.job_ids import make_nonce
+from meshq.interfaces import Store
+from tests.contract.store.backends import LONG_TTL_SECONDS, RedisStoreBackend, finish_job, read_job
 
 pytestmark = pytest.mark.redis
 
@@ -20,7 +21,6 @@ FORGERIES = {
     "sorted set": ("ZADD", "-inf", f"ab {HUGE}", "inf", "ab 1", 0, "x"),
     "history size": ("HSET", "a/b", f"{HUGE} {HUGE}", "missed", "x"),
     "all of the byte quota": ("HSET", "total", 2**28, FUTURE_BUCKET, 2**28),
-    "all of the tombstone quota": ("HSET", "total", 10**6, FUTURE_BUCKET, 10**6),
 }
 
 
@@ -32,9 +32,11 @@ def stores(redis_url: str) -> RedisStoreBackend:
 async def check_store(store: Store, name: str) -> None:
     await store.get_job("orders", "shop", "job")
     await store.list_jobs(JobQuery(), now_ms=0)
-    await store.record_accepted("shop", "orders", [name], LONG_TTL_SECONDS)
-    await store.put_result("shop", name, "orders", b"result", 200)
-    assert await store.get_request("shop", name) == RequestRecord(b"result", "orders")
+    await store.count_jobs(JobQuery(), now_ms=0)
+    assert await store.reserve_result("orders", "shop", size=6, ttl_ms=0)
+    await finish_job(store, f"finished {name}", b"result")
+    await store.trim_histories()
+    assert await read_job(store, f"finished {name}") == (JobState.SUCCEEDED, b"result")
 
     for origin in ("", "origin"):
         key = IdempotencyKey("orders", name + origin, "d", origin=origin)
@@ -42,8 +44,8 @@ async def check_store(store: Store, name: str) -> None:
         assert (await store.acquire_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
 
     updates = {"job": Cancel(cancelled_by="caller"), name: Accept(due_ms=2**42)}
-    records = await store.update_jobs("orders", "shop", updates, lost_until_ms=1)
-    assert records["job"].state is JobState.CANCELLED
+    record, _ = (await store.update_jobs("orders", "shop", updates, lost_until_ms=1))["job"]
+    assert (record and record.state) is JobState.CANCELLED
     assert await store.get_job("orders", "shop", name) is not None
 
 
@@ -69,3 +71,12 @@ async def test_store_works_after_its_counts_are_overwritten(stores: RedisStoreBa
             await client.hset(key, mapping=dict.fromkeys(await client.hkeys(key), value))
 
     await check_store(await stores.connect(), "after")
+
+
+async def test_caller_finds_its_job_after_the_list_of_histories_is_deleted(stores: RedisStoreBackend) -> None:
+    job_id = make_nonce("proof", "shop", "orders")
+    await (await stores.connect()).update_jobs("orders", "shop", {job_id: Accept()})
+    async with stores.redis() as client:
+        assert await client.delete("meshq:test:{quota}:jobs")
+
+    assert await (await stores.connect()).find_callee("shop", job_id) == "orders"

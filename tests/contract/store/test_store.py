@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, IdempotencyKey, RetentionLimits
-from meshq.interfaces import KeyLookup, KeyState, RequestRecord, Store
+from meshq.interfaces import KeyLookup, KeyState, Store
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, StoreBackend
 
 NEW, RUNNING, REUSED = (
@@ -198,10 +198,8 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
     stores.retention = RetentionLimits(max_bytes=10_000)
     store = await stores.connect()
     for service in ("loose", "looser"):
-        for number in range(40):
-            await store.put_result(service, f"r{number}", "orders", bytes(400), 200)
-        assert await store.get_request(service, "r0") == RequestRecord(bytes(400), "orders")
-        assert await store.get_request(service, "r39") == RequestRecord(None, "orders", status=200)
+        grants = [await store.reserve_result("orders", service, size=400, ttl_ms=0) for _ in range(40)]
+        assert (grants[0], grants[-1]) == (True, False)
     await acquire(store, "a")
     await complete(store, "a", bytes(400))
     assert await acquire(store, "b") == done_lookup(bytes(400))
@@ -228,9 +226,8 @@ async def test_oldest_responses_of_the_largest_cache_make_room(stores: StoreBack
     busy = await store_responses(store, "busy", count=5, size=size)
     assert await have_responses(store, busy) == [False, True, True, True, True]
 
-    await store.put_result("shop", "r", "orders", bytes(2 * size), 200)
+    assert await store.reserve_result("orders", "shop", 2 * size, ttl_ms=0)
 
-    assert await store.get_request("shop", "r") == RequestRecord(bytes(2 * size), "orders")
     assert await have_responses(store, busy) == [False, False, False, True, True]
     assert await have_responses(store, quiet) == [True]
 
@@ -248,18 +245,16 @@ async def test_response_is_evicted_only_once_its_origin_has_succeeded(
         await store.unpin_responses("origin")
     assert await have_responses(store, keys) == [True]
 
-    await store.put_result("shop", "r", "orders", bytes(6000), 200)
+    assert await store.reserve_result("orders", "shop", size=6000, ttl_ms=0) is not is_kept
 
     assert await have_responses(store, keys) == [is_kept]
-    assert (await store.get_request("shop", "r") == RequestRecord(bytes(6000), "orders")) is not is_kept
 
 
 async def test_large_pinned_responses_leave_room_for_results(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=410_000)  # one service alone may use about 300,000 bytes
     store = await stores.connect()
     await store_responses(store, "orders", count=3, size=100_000, origin="origin")
-    await store.put_result("orders", "r", "shop", bytes(50_000), 200)
-    assert await store.get_request("orders", "r") == RequestRecord(bytes(50_000), "shop")
+    assert await store.reserve_result("orders", "shop", size=50_000, ttl_ms=0)
 
 
 async def test_concurrent_duplicates_all_get_the_first_large_response(stores: StoreBackend) -> None:
@@ -274,8 +269,7 @@ async def test_data_that_cannot_fit_keeps_only_its_status_and_evicts_nothing(sto
     store = await stores.connect()
     small = await store_responses(store, "shop", count=1, size=400)
     large = await store_responses(store, "orders", count=1, size=1200)
-    await store.put_result("shop", "r", "orders", bytes(1200), 200)
-    assert await store.get_request("shop", "r") == RequestRecord(None, "orders", status=200)
+    assert not await store.reserve_result("orders", "shop", size=1200, ttl_ms=0)
     assert await have_responses(store, small + large) == [True, False]
 
 
@@ -285,7 +279,6 @@ async def test_ignored_duplicate_writes_do_not_use_storage_quota(stores: StoreBa
     await acquire(store, "somebody", "taken")
     for _ in range(5):
         await complete(store, "nobody", bytes(900), "taken")
-        await store.put_result("shop", "r", "orders", bytes(500), 200)
     await acquire(store, "a")
     await complete(store, "a", bytes(500))
     assert await acquire(store, "b") == done_lookup(bytes(500))
@@ -308,120 +301,6 @@ async def test_concurrent_operations_on_one_key_run_in_order(stores: StoreBacken
         acquire(store, "b"),
     )
     assert observed == [None, NEW, None, NEW]
-
-
-# --- durable calls ------------------------------------------------------------------------------------------------------------
-
-
-async def test_accepted_call_is_visible_only_to_calling_service(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    await a.record_accepted("shop", "orders", ["r1", "r2"], LONG_TTL_SECONDS)
-    await a.record_accepted("shop", "orders", [], LONG_TTL_SECONDS)
-    assert await b.get_request("shop", "r1") == await b.get_request("shop", "r2") == RequestRecord(None, "orders")
-    assert await b.get_request("shop", "r3") is None
-    assert await b.get_request("other", "r1") is None, "only the caller's own service may see it"
-
-
-async def test_expired_result_is_replaced_by_a_new_submission_or_its_result(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    for call_id in ("r1", "r2"):
-        await store.put_result("shop", call_id, "orders", b"old", 200, SHORT_TTL_SECONDS)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    await store.put_result("shop", "r2", "orders", b"new", 200)
-    await store.record_accepted("shop", "orders", ["r1", "r2"], LONG_TTL_SECONDS)
-    assert await store.get_request("shop", "r1") == RequestRecord(None, "orders")
-    assert await store.get_request("shop", "r2") == RequestRecord(b"new", "orders")
-
-
-async def test_accepted_call_without_result_expires(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    await store.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await store.get_request("shop", "r1") is None
-
-
-async def test_result_is_visible_to_every_instance_of_caller(stores: StoreBackend) -> None:
-    a, b = await stores.connect(), await stores.connect()
-    await a.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)
-    await a.put_result("shop", "r1", "orders", b"\x00result", 200)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await b.get_request("shop", "r1") == RequestRecord(b"\x00result", "orders")
-    assert await b.get_request("other", "r1") is None
-
-
-async def test_durable_call_result_is_kept_if_stored_before_call_is_recorded_as_accepted(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"result", 200)
-    await store.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await store.get_request("shop", "r1") == RequestRecord(b"result", "orders")
-
-
-async def test_successful_result_is_not_overwritten(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"first", 200)
-    await store.put_result("shop", "r1", "orders", b"second", 500)
-    assert await store.get_request("shop", "r1") == RequestRecord(b"first", "orders")
-    await store.put_result("shop", "r2", "orders", b"", 204)
-    await store.put_result("shop", "r2", "orders", b"second", 500)
-    assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=204)
-
-
-async def test_failed_result_is_replaced_by_later_result(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"redirected", 307)
-    await store.put_result("shop", "r1", "orders", b"", 503)
-    assert await store.get_request("shop", "r1") == RequestRecord(None, "orders", status=503)
-    await store.put_result("shop", "r1", "orders", b"done", 200)
-    await store.put_result("shop", "r1", "orders", b"refused", 422)
-    assert await store.get_request("shop", "r1") == RequestRecord(b"done", "orders")
-
-
-async def test_expired_result_is_reported_as_expired_instead_of_unknown(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, tombstone_ttl=LONG_TTL_SECONDS)
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"result", 200)
-    await store.put_result("shop", "r2", "orders", b"", 200)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    expired = RequestRecord(None, "orders", expired=True)
-    assert await store.get_request("shop", "r1") == await store.get_request("shop", "r2") == expired
-
-
-async def test_call_is_unknown_after_tombstone_expires(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, tombstone_ttl=SHORT_TTL_SECONDS)
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"result", 200)
-    await stores.advance(3 * SHORT_TTL_SECONDS)
-    assert await store.get_request("shop", "r1") is None
-
-
-async def test_no_tombstone_is_kept_beyond_tombstone_limit(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, tombstone_ttl=LONG_TTL_SECONDS, max_tombstones=2)
-    store = await stores.connect()
-    for n in range(3):
-        await store.put_result("shop", f"r{n}", "orders", b"result", 200)
-    await stores.advance(2 * SHORT_TTL_SECONDS)
-    observed = [await store.get_request("shop", f"r{n}") for n in range(3)]
-    assert observed == [RequestRecord(None, "orders", expired=True)] * 2 + [None]
-
-
-@pytest.mark.long
-async def test_result_of_maximum_size_is_stored_and_larger_one_keeps_only_status(stores: StoreBackend) -> None:
-    store = await stores.connect()
-    largest = random.Random(1).randbytes(MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES)
-    await store.put_result("shop", "r1", "orders", largest, 200)
-    await store.put_result("shop", "r2", "orders", largest + b"x", 201)
-    assert await store.get_request("shop", "r1") == RequestRecord(largest, "orders")
-    assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=201)
-
-
-async def test_large_result_is_returned_to_all_concurrent_readers(
-    stores: StoreBackend,
-) -> None:
-    store, result = await stores.connect(), bytes(5 * 2**20)
-    await store.put_result("shop", "r1", "orders", result, 200)
-    records = await asyncio.gather(*(store.get_request("shop", "r1") for _ in range(4)))
-    assert all(record == RequestRecord(result, "orders") for record in records)
 
 
 # --- event streams ----------------------------------------------------------------------------------------------------

@@ -135,6 +135,7 @@ VALID: dict[str, list[Record]] = {
     "job: longest ordering key": [DURABLE_REQUEST.with_delivery(key="\u00e9" * 200)],
     "job: accepted at time 0": [DURABLE_REQUEST.with_delivery(accepted_ms=0)],
     "job: delayed": [DURABLE_REQUEST.with_delivery(delay_seconds=90)],
+    "job: result TTL": [DURABLE_REQUEST.with_delivery(result_ttl_ms=90_000)],
     "job: mirrored": [replace(DURABLE_REQUEST, mirrored=True)],
     "job: retry state": [replace(DURABLE_REQUEST, attempt=2, retry_state="1a2b-1,1a2b-1")],
     "job: with its arrival": [

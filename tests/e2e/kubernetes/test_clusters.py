@@ -320,7 +320,7 @@ def test_namespace_that_is_disabled_and_then_deleted_leaves_no_queues_or_keys(wo
     replay = json.dumps([{"name": "opened", "event": "web.opened@1", "mode": "replay", "path": "/opened"}])
     web = world.deploy(cluster, "preview", "web", subscribe=replay, log_events="web.opened@1")
     send_job(web.sidecar, "web")
-    until(lambda: all(find_keys()) and world.call_redis("KEYS", "*:result:*"))
+    until(lambda: all(find_keys()) and world.call_redis("KEYS", "*:result"))
     stop(web)
 
     cluster.put("namespaces", "", "preview", {"labels": {"meshq.io/inject": "disabled"}})

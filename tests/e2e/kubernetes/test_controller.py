@@ -357,7 +357,7 @@ def test_credentials_for_the_same_name_give_no_access_to_another_namespace(world
     with redis.Redis.from_url(attacker["registryUrl"]) as client:
         for command in (
             ("SET", f"mq:{{{MESH}:vault_{SHOP}}}:instances", ""),
-            ("GET", f"meshq:{MESH}:result:{{vault_{SHOP}}}:id"),
+            ("GET", f"meshq:{MESH}:callees:{{vault_{SHOP}}}:names"),
             ("GET", f"meshq:{MESH}:dedup:{{vault_{SHOP}}}:id"),
             ("GET", f"meshq:{MESH}:job:{{vault_{SHOP}/cart_{SHOP}}}:id"),
         ):

@@ -17,9 +17,11 @@ from contextlib import contextmanager
 
 from redis import Redis
 
+from meshq.core.delivery.results import decode_result
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, Subset
+from meshq.registry.redis.job_prelude import RESULT_SUFFIX
 from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender
 from tests.fault.deployment import Deployment
 from tests.support.processes.pods import SidecarProcess, http_request
@@ -143,17 +145,16 @@ class Workload:
         `then_flush` deletes Redis's data in the same transaction, so that this loss hides no job that was stuck.
         """
         message_ids = self._list_unfinished_jobs()
-        with Redis.from_url(self._redis.master.url, decode_responses=True) as client:
-            any_key = next(client.scan_iter("*:req:{shop}:*", count=1000), "")
-            prefix = any_key.rpartition(":")[0]
+        services = {request.message_id: request.sender.service for request in self.requests}
+        with Redis.from_url(self._redis.master.url) as client:
             pipeline = client.pipeline(transaction=then_flush)
             for message_id in message_ids:
-                pipeline.hget(f"{prefix}:{message_id}", "succeeded")
+                pipeline.get(f"meshq:default:job:{{{services[message_id]}/shop}}:{message_id}{RESULT_SUFFIX}")
             if then_flush:
                 pipeline.flushall()
-            for message_id, flag in zip(message_ids, pipeline.execute(), strict=False):
-                if flag is not None:
-                    self.job_states[message_id] = "done" if flag == "1" else "failed"
+            for message_id, encoded in zip(message_ids, pipeline.execute(), strict=False):
+                if encoded is not None:
+                    self.job_states[message_id] = "failed" if decode_result(encoded).failure_reason else "done"
 
     def poll_unfinished_jobs(self) -> None:
         for message_id in self._list_unfinished_jobs():

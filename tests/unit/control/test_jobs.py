@@ -7,11 +7,10 @@ from typing import Any
 import pytest
 
 from meshq.control.authorization import ApiAccessRules
+from meshq.control.job_history import ARRIVAL_MS, TRIM_INTERVAL_SECONDS
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
-from meshq.core.protocol.message import Response
-from meshq.core.protocol.message_codec import encode
 from tests.support.harness import Harness
 
 RUNNING: dict[str, Any] = {"state": JobState.RUNNING, "instance": "ocr-1", "version": "1.2.0", "attempt": 1}
@@ -102,31 +101,27 @@ async def test_cancel_reports_its_outcome_and_is_audited(harness: Harness, caplo
 
 
 async def test_listing_explains_evicted_jobs_and_missed_updates(harness: Harness) -> None:
-    harness.retention = RetentionLimits(max_jobs=2, min_jobs_per_history=2)
+    harness.retention = RetentionLimits(max_finished_jobs=1, min_finished_jobs=1)
     harness.store = harness.connect_store()
-    await add_job(harness, "a", **SUCCEEDED)
-    for name in "bcd":
-        await add_job(harness, name)
+    for name in "ab":
+        await add_job(harness, name, **SUCCEEDED)
+    with harness.faults.fill_redis(0.86):
+        await add_job(harness, "c", "mail")
 
     evicted, missed = (await harness.control("GET /v1/jobs")).json()["incomplete"]
 
-    assert ("evicted" in evicted, "full of unfinished jobs" in missed) == (True, True)
+    assert ("evicted" in evicted, "no room for their records" in missed) == (True, True)
     assert evicted in (await harness.control("GET /v1/jobs/a000")).json()["detail"]
 
 
-async def test_stale_job_is_marked_unless_its_result_shows_that_it_has_finished(harness: Harness) -> None:
+async def test_job_whose_lease_has_expired_is_listed_as_stale(harness: Harness) -> None:
     await add_job(harness, "a", lease_until_ms=1, **RUNNING)
-    job_id = await add_job(harness, "b", lease_until_ms=1, **RUNNING)
-    await harness.store.put_result(
-        "shop", job_id, "ocr", encode(Response(id=job_id, status=201, headers=[], body=b"")), 201
-    )
 
     page = (await harness.control("GET /v1/jobs")).json()
 
-    assert [(job["state"], job.get("stale")) for job in page["jobs"]] == [("succeeded", None), ("queued", True)]
+    assert [(job["state"], job["stale"]) for job in page["jobs"]] == [("queued", True)]
     assert "1 stale job is unconfirmed" in page["incomplete"][0]
     assert await list_names(harness, "state=queued") == "a"
-    assert (await harness.control(f"DELETE /v1/jobs/{job_id}")).status == 409
 
 
 async def test_cli_lists_jobs_as_json_and_reports_older_ones_on_stderr(
@@ -217,6 +212,35 @@ async def test_cancellation_by_filter_needs_a_scope_and_consent(harness: Harness
     assert "cancelled 1 job (1 queued)" in (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).out
 
 
+async def test_cancellation_preview_names_the_namespaces_of_its_jobs(harness: Harness) -> None:
+    for name, service in {"a": "ocr_staging", "b": "ocr_prod", "c": "mail_prod"}.items():
+        await add_job(harness, name, service)
+
+    preview = await harness.cli("jobs", "cancel", "--path=/scan", "--dry-run")
+
+    assert "in namespaces prod, staging" in preview.out
+
+
+async def test_cancellation_fails_while_jobs_without_a_record_may_be_waiting(harness: Harness) -> None:
+    await (await harness.start("ocr")).terminate()
+    shop = await harness.start_client("shop")
+    with harness.faults.fill_redis(0.86):
+        await shop.send("ocr@1")
+        await asyncio.sleep(1)
+    await shop.terminate()
+    await harness.control_port()
+    await asyncio.sleep(ARRIVAL_MS / 1000 + TRIM_INTERVAL_SECONDS)
+    arguments = ("jobs", "cancel", "--service=ocr", "--yes")
+
+    incomplete = await harness.cli(*arguments)
+    assert (incomplete.code, "`meshq queues purge SERVICE`" in incomplete.out) == (1, True)
+    assert (await harness.cli(*arguments, "--dry-run")).code == 0
+
+    assert (await harness.control("POST /v1/purge/ocr")).json()["messages"] == 1
+    await asyncio.sleep(TRIM_INTERVAL_SECONDS + 1)
+    assert (await harness.cli(*arguments)).code == 0
+
+
 async def test_cancellation_rejects_a_cutoff_that_is_not_from_a_preview(harness: Harness) -> None:
     await add_job(harness, "a")
 
@@ -241,15 +265,24 @@ async def test_show_prints_attempts_dead_letter_and_result_only_for_an_operator(
         assert (response.status, b"secret" in response.body) == (status, False)
 
 
-@pytest.mark.parametrize(
-    ("callee", "reason", "status"),
-    [("ocr", "", 200), ("mail", "", 404), ("ocr", "rejected", 404)],
-    ids=["own", "another service's", "from before a replay"],
-)
-async def test_result_must_belong_to_the_job(harness: Harness, callee: str, reason: str, status: int) -> None:
-    job_id = await add_job(harness, "aaaa", **SUCCEEDED)
-    result = Response(id=job_id, status=200, headers=[], body=b"text", failure_reason=reason)
-    await harness.store.put_result("shop", job_id, callee, encode(result), 200)
+async def test_show_prints_the_result_of_an_operators_job_even_after_its_eviction(harness: Harness) -> None:
+    harness.retention = RetentionLimits(max_finished_jobs=1, min_finished_jobs=1, evicted_job_ttl=0.1)
+    (await harness.start("ocr")).app.respond_with(200, b"page 1")
+    job_id = (await harness.cli("call", "ocr", "/scan", "--async", "-o", "json")).json()["id"]
+    await asyncio.sleep(1)
+    assert "\npage 1\n" in (await harness.cli("jobs", "show", job_id[:12])).out
 
-    assert (await harness.control("GET /v1/jobs/aaaa/result")).status == status
-    assert (await harness.cli("jobs", "show", "aaaa")).code == 0
+    await harness.cli("call", "ocr", "/print", "--async")
+    await asyncio.sleep(1)
+
+    assert await list_names(harness, "path=/scan") == ""
+    assert "\npage 1\n" in (await harness.cli("jobs", "show", job_id)).out
+
+
+@pytest.mark.parametrize(("result", "reason"), [(None, "too large to store"), (b"corrupt", "cannot be decoded")])
+async def test_show_explains_an_unreadable_result(harness: Harness, result: bytes | None, reason: str) -> None:
+    await add_job(harness, "aaaa", result=result, **SUCCEEDED)
+
+    output = await harness.cli("jobs", "show", "aaaa")
+
+    assert (output.code, reason in output.out) == (0, True)

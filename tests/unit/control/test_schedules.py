@@ -57,6 +57,17 @@ async def test_run_is_a_job_of_the_service_itself_that_allow_does_not_reject(har
     assert {"compact", "succeeded", retry.id[:12]} <= set(output.split())
 
 
+async def test_result_of_a_run_expires_after_the_services_result_ttl(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RESULT_TTL="5s")
+    await harness.set_route("orders", schedules=[MINUTELY])
+    run = await orders.app.next_request()
+    run.respond(200)
+
+    for status in (200, 410):
+        await asyncio.sleep(4)
+        assert (await orders.result(run.id)).status == status
+
+
 @pytest.mark.parametrize("caller", ["orders", "intruder"])
 async def test_forged_run_does_not_get_past_allow(harness: Harness, caller: str) -> None:
     await start_orders(harness)

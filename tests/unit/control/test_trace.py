@@ -75,6 +75,18 @@ async def test_trace_follows_durable_call_from_queue_through_retry_to_result(har
     assert steps[:4] == [("sent", "202", 0), ("waited", None, 2), ("tried", 500, 1), ("waited", None, 3)]
 
 
+async def test_trace_has_the_result_step_although_the_caller_has_stopped(harness: Harness) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    job_id = await checkout.send("orders")
+    await checkout.terminate()
+    (await orders.app.next_request()).respond(201)
+    await harness.settle()
+
+    steps = (await harness.control(f"GET /v1/trace/{job_id}")).json()["steps"]
+
+    assert [step["text"] for step in steps if step["step"] == "result"] == ["the outcome was stored: 201"]
+
+
 async def test_trace_finds_prefetched_and_dead_lettered_calls(harness: Harness) -> None:
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
     first, *_, last = [await checkout.send("orders") for _ in range(4)]

@@ -122,8 +122,8 @@ async def test_deferral_restores_a_lost_record_but_keeps_a_cancellation(harness:
     assert await harness.store.get_job("ocr", "shop", "lost") == record
 
     await harness.store.update_jobs("ocr", "shop", {"lost": Cancel(cancelled_by="caller")})
-    records = await harness.store.update_jobs("ocr", "shop", {"lost": deferral})
-    assert records["lost"].state == JobState.CANCELLED
+    replies = await harness.store.update_jobs("ocr", "shop", {"lost": deferral})
+    assert replies["lost"].record.state == JobState.CANCELLED
 
 
 async def test_children_are_cancelled_by_a_purge_of_their_parent_but_not_by_a_forged_record(harness: Harness) -> None:

@@ -123,19 +123,18 @@ def test_truncating_the_dead_letter_of_an_undecodable_message_keeps_the_start_of
 
 
 @pytest.mark.usefixtures("harness")  # for its virtual time
-@pytest.mark.parametrize(("max_linger_seconds", "largest_batch"), [(0, range(4, 7)), (0.02, range(24, 27))])
-async def test_lingering_enlarges_the_batches_of_a_steady_load(max_linger_seconds: float, largest_batch: range) -> None:
+async def test_batches_grow_with_a_steady_load() -> None:
     sizes, tasks = list[int](), BackgroundTasks()
 
     async def publish(_: str, items: list[int]) -> None:
         sizes.append(len(items))
         await asyncio.sleep(0.005)
 
-    operation = BatchedOperation(publish, 50, tasks, max_linger_seconds)
+    operation = BatchedOperation(publish, 50, tasks)
     for number in range(100):
         operation.submit("results", number)
         await asyncio.sleep(0.001)
     await tasks.join()
 
     assert (sizes[0], sum(sizes)) == (1, 100)
-    assert max(sizes) in largest_batch
+    assert max(sizes) in range(4, 7)

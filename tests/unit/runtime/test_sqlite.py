@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from meshq.broker.embedded.broker import EmbeddedHub
+from meshq.core.job_updates import Report
+from meshq.core.jobs import JobState
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology
 from meshq.interfaces import Publication, PublishOutcome
@@ -96,10 +98,11 @@ async def test_embedded_broker_syncs_every_commit(harness: Harness, writes: Writ
 
 
 async def test_embedded_store_syncs_every_commit(harness: Harness, writes: Writes, tmp_path: Path) -> None:
+    success = Report(state=JobState.SUCCEEDED, result=b"result")
     for run in ("new-file", "existing-file"):
         redis = EmbeddedRedis(harness.clock, tmp_path / "registry.db")
         store = RedisStore(redis, mesh="default")
         for number in range(2):
-            await store.put_result("checkout", f"{run}-{number}", "orders", b"result", 200)
+            await store.update_jobs("orders", "checkout", {f"{run}-{number}": success})
             assert_synced(writes)
         await redis.shutdown()

@@ -8,6 +8,7 @@ from typing import Literal
 
 import pytest
 
+from meshq.core.delivery.blob_keys import CALLBACK_SUFFIX
 from meshq.core.protocol.declarations import results_topology
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging import blob_sweeper
@@ -27,7 +28,8 @@ def add_object(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(blob_sweeper, "QUIET_SECONDS", 0.9 * INTERVAL)
 
     def add(directory: str, days: float = 22) -> Path:
-        path = tmp_path / "default" / directory / f"id{days}.token"
+        suffix = CALLBACK_SUFFIX if "/results/" in directory else ""  # other results do not depend on queues
+        path = tmp_path / "default" / directory / f"id{days}.token{suffix}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         os.utime(path, (0, harness.now_ms / 1000 - days * DAY))
@@ -60,6 +62,29 @@ async def test_control_api_sweeps_for_namespaces_without_queues(harness: Harness
     await harness.control_port()
     await asyncio.sleep(3 * INTERVAL)
     assert [path for path in expired + kept if path.exists()] == kept
+
+
+@pytest.mark.usefixtures("add_object")
+@pytest.mark.parametrize("sweeper", ["writer", "control API"])
+async def test_object_of_a_result_is_deleted_once_the_result_has_expired(
+    harness: Harness, tmp_path: Path, sweeper: str
+) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="64KiB")
+    orders.app.respond_with(200, bytes(100_000))
+    shop, mail = await harness.start_client("shop", MESHQ_RESULT_TTL="5s"), await harness.start_client("mail")
+    for caller in (shop, mail):
+        assert (await caller.result(await caller.send("orders"))).status == 200
+    await asyncio.gather(shop.terminate(), mail.terminate())
+    if sweeper == "control API":
+        await orders.terminate()
+        await harness.control_port()
+    current, expired = await asyncio.to_thread(lambda: sorted(tmp_path.glob("default/orders/results/*/*")))
+
+    for age_seconds, is_kept in ((0, True), (blob_sweeper.MIN_RESULT_AGE_SECONDS, False)):
+        for path in (current, expired):
+            os.utime(path, (0, harness.now_ms / 1000 - age_seconds))
+        await asyncio.sleep(1.5 * INTERVAL)
+        assert (current.exists(), expired.exists()) == (True, is_kept)
 
 
 async def test_held_job_keeps_the_objects_for_its_service(harness: Harness, add_object: AddObject) -> None:

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from meshq.core.job_updates import Accept, Acquire, StartDecision, decide_start
-from meshq.core.jobs import JobQuery, JobRecord, JobState
+from meshq.core.job_updates import Accept, Check, Report, StartDecision
+from meshq.core.jobs import JobQuery, JobState
 from meshq.core.protocol.message import CallOptions, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
@@ -68,7 +68,7 @@ async def test_submission_restarts_a_failed_job_at_once(
     request = await ocr.app.next_request()
     with harness.faults.outage("store", ocr, method="get_offset" if is_recorded else "update_jobs"):
         request.respond(400)
-        assert (await shop.result(job_id)).status == 400
+        assert (await shop.result(job_id)).status == (400 if is_recorded else 202)
         assert await shop.send("ocr", headers=KEY | {"Meshq-Delay": "6s"}) == job_id
         assert (await shop.result(job_id)).status == 202
         if is_cancelled:
@@ -82,13 +82,13 @@ async def test_submission_restarts_a_failed_job_at_once(
     assert await get_states(harness) == ["cancelled" if is_cancelled else "succeeded"]
 
 
-@pytest.mark.parametrize(("created_ms", "decision"), [(9_500, StartDecision.START), (5_000, StartDecision.FINISHED)])
-def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, decision: StartDecision) -> None:
-    failed = JobRecord(state=JobState.FAILED, finished_ms=10_000, submission="a")
-    command = Acquire(
-        created_ms=created_ms, submission="b", instance="i", holder="h", acquired_ms=0, lease_until_ms=1, attempt=1
-    )
-    assert decide_start(failed, command, attempt=1, now_ms=11_000) is decision
+@pytest.mark.parametrize(("lag_ms", "decision"), [(500, StartDecision.START), (5000, StartDecision.FINISHED)])
+async def test_restart_tolerates_a_caller_whose_clock_lags(
+    harness: Harness, lag_ms: int, decision: StartDecision
+) -> None:
+    await harness.store.update_jobs("ocr", "shop", {"job": Report(state=JobState.FAILED, submission="a")})
+    check = Check(created_ms=harness.now_ms - lag_ms, submission="b", attempt=1)
+    assert (await harness.store.update_jobs("ocr", "shop", {"job": check}))["job"].decision is decision
 
 
 async def test_submission_renews_an_expired_result(harness: Harness) -> None:

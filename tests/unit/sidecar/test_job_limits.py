@@ -57,6 +57,7 @@ async def test_path_limit_matches_whole_segments_and_applies_to_retries(harness:
     shop, ocr = await start(harness, {"path": "/translate", "rate": "1/m"})
     ocr.app.handler = lambda request: request.respond(503 if len(ocr.app.requests) == 1 else 200)
     await send(shop, 1, path="/translate/de?x=1")
+    await harness.settle()
     await send(shop, 2, path="/translated")
     await harness.until(lambda: len(ocr.app.requests) == 4)
 

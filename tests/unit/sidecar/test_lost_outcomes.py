@@ -13,8 +13,7 @@ DETECTION_SECONDS = 19
 
 @pytest.fixture(autouse=True)
 def _shorten_minutes_to_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("SWEEP_INTERVAL_SECONDS", "LOST_AFTER_MS", "RESULT_CHECK_MS"):
-        monkeypatch.setattr(lost_outcomes, name, getattr(lost_outcomes, name) // 60)
+    monkeypatch.setattr(lost_outcomes, "SWEEP_INTERVAL_SECONDS", lost_outcomes.SWEEP_INTERVAL_SECONDS / 60)
 
 
 async def list_states(harness: Harness) -> dict[str, str]:
@@ -67,31 +66,12 @@ async def test_unknown_job_runs_if_its_message_appears(harness: Harness) -> None
         shop.store.calls.clear()
         await asyncio.sleep(10)
         assert "list_jobs" not in shop.store.calls  # the sweeps have stopped
+        assert (await shop.result(job_id)).status == 404
 
     (await ocr.app.next_request()).respond(201)
     await asyncio.sleep(1)
 
     assert (await shop.result(job_id)).status == 201
-
-
-@pytest.mark.parametrize("has_record", [True, False])
-async def test_job_whose_result_is_lost_gets_404(harness: Harness, has_record: bool) -> None:
-    ocr = await harness.start("ocr")
-    shop = await harness.start_client("shop")
-    with harness.faults.outage("store", method="put_result"):
-        job_id = await shop.send("ocr")
-        (await ocr.app.next_request()).respond(200)
-        await asyncio.sleep(1)
-    with harness.faults.stop_replication():
-        await asyncio.sleep(2)
-    if not has_record:
-        harness.faults.lose_store_data()
-        await harness.store.record_accepted("shop", "ocr", [job_id], ttl_seconds=3600)
-    assert (await shop.result(job_id)).status == 202
-
-    await asyncio.sleep(DETECTION_SECONDS)
-
-    assert (await shop.result(job_id)).status == 404
 
 
 @pytest.mark.parametrize("is_retired", [False, True], ids=["has a backlog", "is retired"])
@@ -116,33 +96,3 @@ async def test_lost_outcome_is_detected_after_its_version_has_stopped(harness: H
     await asyncio.sleep(10 + DETECTION_SECONDS)
 
     assert await list_states(harness) == expected
-
-
-async def test_result_finishes_the_record_of_a_job_whose_holder_has_died_without_redis(harness: Harness) -> None:
-    ocr = await harness.start("ocr")
-    shop = await harness.start_client("shop")
-    job_id = await shop.send("ocr", headers={"Idempotency-Key": "a"})
-    request = await ocr.app.next_request()
-    await shop.send("ocr", headers={"Idempotency-Key": "a"})  # a second submission does not outdate a success
-    await asyncio.sleep(1)
-    with harness.faults.outage("store", ocr):
-        request.respond(201)
-        await asyncio.sleep(1)
-        await ocr.kill()
-    await shop.send("ocr@1")  # a backlog must not hide the result
-    await asyncio.sleep(10 + 3)  # the lease, and the shortened three minutes of recovery
-
-    assert [job["id"] for job in (await harness.control("GET /v1/jobs?state=succeeded")).json()["jobs"]] == [job_id]
-
-
-async def test_job_that_was_requeued_after_sending_its_result_is_listed_as_finished(harness: Harness) -> None:
-    ocr = await harness.start("ocr", MESHQ_DRAIN_TIMEOUT="1s")
-    shop = await harness.start_client("shop")
-    job_id = await shop.send("ocr")
-    with harness.faults.hold_confirms(ocr):
-        (await ocr.app.next_request()).respond(200)
-        await ocr.terminate()
-
-    await asyncio.sleep(3)
-
-    assert await list_states(harness) == {job_id: "succeeded"}

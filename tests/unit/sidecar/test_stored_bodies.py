@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from meshq import Service
 from meshq.broker.blobs import ObjectStore
 from meshq.core.blobs import BlobRef
+from meshq.core.job_updates import Report
+from meshq.core.jobs import JobState
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DurableOptions, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
@@ -25,7 +27,6 @@ SMALL = {"MESHQ_MAX_BODY": "64KiB"}
 BODY = random.Random(1).randbytes(100_000)
 RESULT = random.Random(2).randbytes(150_000)
 ASYNC = {"Prefer": "respond-async"}
-HOUR = 3600
 
 
 @pytest.fixture
@@ -329,7 +330,8 @@ async def test_job_does_not_start_if_its_deadline_passes_while_its_body_is_opene
 
 @pytest.mark.slow
 async def test_large_result_is_served_until_it_expires(harness: Harness, store: Path) -> None:
-    shop, orders = await start_pair(harness, MESHQ_APP_CONCURRENCY="1")
+    shop = await harness.start("shop", **SMALL, MESHQ_RESULT_TTL="20s")
+    orders = await harness.start("orders", **SMALL, MESHQ_APP_CONCURRENCY="1")
     orders.app.respond_with(200, RESULT)
     shop.app.respond_with(204)
 
@@ -337,14 +339,16 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     await shop.send("orders", headers={"Meshq-Callback": "/done"})
     waited = await shop.call("orders", "POST /", headers={"Prefer": "respond-async, wait=5"})
 
+    await harness.until(lambda: shop.app.requests)
     assert waited.body == (await shop.result(polled)).body == shop.app.requests[0].body == RESULT
     assert (await shop.request(f"HEAD /v1/jobs/{polled}/result")).status == 200
     repeated = await shop.send("orders", headers={"Idempotency-Key": "1"})
     assert (await shop.result(repeated)).body == RESULT
     await orders.stop()
     assert len(objects(store)) == 3
-    await asyncio.sleep(HOUR + 1)
-    assert not objects(store)
+    await asyncio.sleep(21)
+    assert (await shop.result(polled)).status == 410
+    assert len(objects(store)) == 2  # the caller deletes the callback's object, and leaves the others to the sweep
 
 
 async def test_result_survives_the_retry_and_replay_of_its_callback(harness: Harness, store: Path) -> None:
@@ -504,6 +508,9 @@ async def test_forged_result_cannot_read_or_delete_another_messages_body(harness
         )
 
     assert (await waiting).status == 202
+    success = Report(state=JobState.SUCCEEDED, overrides_lease=True, result=encode(forged))
+    await harness.store.update_jobs("evil", "shop", {call_id: success})
+    await asyncio.sleep(2)
     assert (await shop.result(call_id)).error == "bad-gateway"
     assert await reasons(harness, "shop.v1") == ["body-denied"]
     assert not shop.app.requests

@@ -21,9 +21,9 @@ from meshq.interfaces import Delivery
 from meshq.runtime.tasks import call_soon_if_open
 
 RESULT_COPIES_IN_MEMORY = 6
-"""Number of copies of a call result that are held in memory.
+"""Number of copies of a job's response that are held in memory.
 
-It exceeds `BODY_COPIES_IN_MEMORY`, because storing a result adds an encoded record, a Redis command and a write buffer.
+It exceeds `BODY_COPIES_IN_MEMORY`, because storing it adds an encoded result, and the layers of a Redis command.
 """
 HEADROOM = 0.125
 """Fraction of `IntakeMemory.max_bytes` that ordered messages, which can wait for minutes, leave to all others."""
@@ -33,9 +33,11 @@ QUEUE_SHARE_RECOVERY_FACTOR = 1.05
 """Factor by which one queue's share of the memory budget grows each second, after exhaustion has halved it."""
 
 
-def _attach_reservation(share: MemoryShare, delivery: Delivery, body_bytes: int) -> None:
+def _attach_reservation(
+    share: MemoryShare, delivery: Delivery, body_bytes: int, copy_count: int = BODY_COPIES_IN_MEMORY
+) -> None:
     if body_bytes >= SMALL_BODY_BYTES:
-        reservation = MemoryReservation(share, BODY_COPIES_IN_MEMORY * body_bytes)
+        reservation = MemoryReservation(share, copy_count * body_bytes)
         delivery.attachment = (delivery.attachment, reservation)  # keeps any earlier reservation alive too
 
 
@@ -158,7 +160,8 @@ class IntakeMemory:
         """Reserve memory for the app's response, for as long as the delivery is referenced."""
         size = len(outcome.body) if isinstance(outcome, HttpResponse) else 0
         self._byte_count += size
-        _attach_reservation(self.share, delivery, size)
+        is_result = bool(delivery.reply_to)
+        _attach_reservation(self.share, delivery, size, RESULT_COPIES_IN_MEMORY if is_result else BODY_COPIES_IN_MEMORY)
         is_exceeded = size >= SMALL_BODY_BYTES and (
             self.share.reserved_bytes > self.max_bytes or self.share.is_overdrawn
         )

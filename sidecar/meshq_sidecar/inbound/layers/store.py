@@ -13,7 +13,7 @@ from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 STORE_RETRY_SECONDS = 1
-"""How long a message stays in an instance that lacks Redis, before another instance gets a chance."""
+"""How long a message stays in an instance that lacks Redis or finds it full, before another instance gets a chance."""
 
 
 async def wait_for_store(context: InboundContext, inner: Serve, message: Message) -> Attempt:

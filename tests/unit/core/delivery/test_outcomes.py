@@ -1,4 +1,4 @@
-"""Encoding a durable call's outcome as a result, and converting the result to the caller's response."""
+"""Converting a job's result to the caller's response or callback."""
 
 import json
 
@@ -6,8 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.delivery import results
-from meshq.core.delivery.decisions import SendToDeadLetters
-from meshq.core.errors import Code, Problem
+from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
@@ -27,68 +26,9 @@ REQUEST = Request(
 SERVED_BY = "orders/1.0.0/i"
 
 
-def decode_result(record: bytes) -> Response | ErrorReply:
-    (message,) = decode(record)
-    assert isinstance(message, Response | ErrorReply)
-    return message
-
-
-def test_completed_call_is_encoded_as_response_record() -> None:
-    response = HttpResponse(201, [(b"A", b"b"), (b"Connection", b"close"), (b"Meshq-Error", b"mine")], b"made")
-    assert decode_result(results.encode_result(REQUEST, response, SERVED_BY)) == Response(
-        id="id-1", status=201, headers=[(b"A", b"b")], body=b"made", served_by=SERVED_BY, attempt=3, callback=b"/done"
-    )
-
-
-def test_completed_call_with_oversized_response_is_encoded_as_error_reply() -> None:
-    record = results.encode_result(REQUEST, Problem(Code.BAD_GATEWAY, "too large", retryable=False), SERVED_BY)
-    assert decode_result(record) == ErrorReply(
-        id="id-1", code=Code.BAD_GATEWAY, detail="too large", retryable=False, served_by=SERVED_BY, callback=b"/done"
-    )
-
-
-def test_dead_lettered_call_result_has_last_app_response() -> None:
-    decision = SendToDeadLetters(
-        dead_letters.ATTEMPTS_EXHAUSTED, "the app answered 500", HttpResponse(500, [(b"A", b"b")], b"no")
-    )
-    assert decode_result(results.encode_failed_result(REQUEST, decision, SERVED_BY)) == Response(
-        id="id-1",
-        status=500,
-        headers=[(b"A", b"b")],
-        body=b"no",
-        served_by=SERVED_BY,
-        attempt=3,
-        failure_reason="attempts",
-        callback=b"/done",
-    )
-
-
-@pytest.mark.parametrize(
-    ("reason", "code"),
-    [
-        (dead_letters.DEADLINE_EXCEEDED, Code.DEADLINE),
-        (dead_letters.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
-        (dead_letters.KEY_REUSED, Code.KEY_REUSED),
-        (dead_letters.ATTEMPTS_EXHAUSTED, Code.BAD_GATEWAY),
-    ],
-)
-def test_dead_lettered_call_without_response_is_encoded_as_error_reply(reason: str, code: Code) -> None:
-    assert decode_result(
-        results.encode_failed_result(REQUEST, SendToDeadLetters(reason, "why"), SERVED_BY)
-    ) == ErrorReply(
-        id="id-1",
-        code=code,
-        detail="why",
-        retryable=False,
-        served_by=SERVED_BY,
-        failure_reason=reason,
-        callback=b"/done",
-    )
-
-
 def test_result_keeps_content_length_for_head_request() -> None:
     response = HttpResponse(200, [(b"Content-Length", b"99")])
-    head = decode_result(results.encode_result(replace(REQUEST, method="HEAD"), response, SERVED_BY))
+    head = results.make_result(replace(REQUEST, method="HEAD"), response, SERVED_BY)
     assert isinstance(head, Response)
     assert get_header(as_response(head, "HEAD").headers, b"content-length") == b"99"
     assert get_header(as_response(head, "GET").headers, b"content-length") is None

@@ -9,7 +9,6 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import decode
 
 CALL = Request(
     id="m1",
@@ -28,7 +27,7 @@ def test_result_keeps_only_end_to_end_headers() -> None:
     response = HttpResponse(
         201, [(b"A", b"b"), (b"Connection", b"close, A2"), (b"A2", b"x"), (b"Meshq-Error", b"y")], b"made"
     )
-    (result,) = decode(results.encode_result(CALL, response, SERVED_BY))
+    result = results.make_result(CALL, response, SERVED_BY)
     assert result == Response(
         id="m1",
         status=201,
@@ -46,7 +45,7 @@ def test_result_keeps_only_end_to_end_headers() -> None:
 )
 def test_result_keeps_content_length_only_for_head_and_304(method: str, status: int, kept: bool) -> None:
     response = HttpResponse(status, [(b"Content-Length", b"99")])
-    (result,) = decode(results.encode_result(replace(CALL, method=method), response, SERVED_BY))
+    result = results.make_result(replace(CALL, method=method), response, SERVED_BY)
     assert isinstance(result, Response)
     assert result.headers == ([(b"Content-Length", b"99")] if kept else [])
 
@@ -54,7 +53,7 @@ def test_result_keeps_content_length_only_for_head_and_304(method: str, status: 
 @pytest.mark.parametrize(("given", "retryable"), [(None, False), (True, True), (False, False)])
 def test_mesh_error_becomes_error_result(given: bool | None, retryable: bool) -> None:
     problem = Problem(Code.BAD_GATEWAY, "over the limit", given)
-    (result,) = decode(results.encode_result(CALL, problem, SERVED_BY))
+    result = results.make_result(CALL, problem, SERVED_BY)
     assert result == ErrorReply(
         id="m1",
         code=Code.BAD_GATEWAY,
@@ -70,7 +69,7 @@ def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
     decision = SendToDeadLetters(
         dead_letters.REJECTED, "the app rejected the message with status 422", HttpResponse(422, [(b"A", b"b")], b"no")
     )
-    (result,) = decode(results.encode_failed_result(CALL, decision, SERVED_BY))
+    result = results.make_failed_result(CALL, decision, SERVED_BY)
     assert result == Response(
         id="m1",
         status=422,
@@ -96,7 +95,7 @@ def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
     ],
 )
 def test_dead_letter_reason_determines_result_error_code_if_app_never_responded(reason: str, code: Code) -> None:
-    (result,) = decode(results.encode_failed_result(CALL, SendToDeadLetters(reason, "why"), SERVED_BY))
+    result = results.make_failed_result(CALL, SendToDeadLetters(reason, "why"), SERVED_BY)
     assert result == ErrorReply(
         id="m1", code=code, detail="why", retryable=False, served_by=SERVED_BY, failure_reason=reason, callback=b"/done"
     )

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from meshq.core.delivery.idempotency import DAY_SECONDS, IdempotencyKey
-from meshq.core.job_updates import Cancel
-from meshq.core.jobs import JobQuery
+from meshq.core.job_updates import Accept, Cancel, Report
+from meshq.core.jobs import JobQuery, JobState
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad
 from meshq.core.registry.route_policy import Policy
-from meshq.interfaces import KeyState, RequestRecord, StoreUnavailableError
+from meshq.interfaces import KeyState, StoreUnavailableError
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
@@ -23,6 +23,7 @@ from tests.contract.registry.backends import make_instance
 from tests.support.virtual_time import until
 
 HOUR = 3600.0
+SUCCESS = Report(state=JobState.SUCCEEDED, result=b"result")
 
 
 class Machine:
@@ -58,16 +59,13 @@ async def test_results_jobs_and_idempotency_keys_survive_a_crash(machine: Machin
     key = IdempotencyKey("orders", "scope", "digest")
     async with machine.run() as (_, store):
         await store.complete_key(key, "a", b"\x00response", 200, DAY_SECONDS)
-        await store.record_accepted("shop", "orders", ["pending"], DAY_SECONDS)
-        await store.put_result("shop", "completed", "orders", b"result", 200)
-        await store.update_jobs("orders", "shop", {"cancelled": Cancel(cancelled_by="caller")})
+        await store.update_jobs("orders", "shop", {"a": Accept(), "b": SUCCESS, "c": Cancel(cancelled_by="caller")})
 
     async with machine.run() as (_, store):
         assert (await store.acquire_key(key, "b", HOUR)).response == b"\x00response"
-        assert await store.get_request("shop", "pending") == RequestRecord(None, "orders")
-        assert await store.get_request("shop", "completed") == RequestRecord(b"result", "orders")
-        (job,) = (await store.list_jobs(JobQuery(), now_ms=0)).jobs
-        assert (job.id, job.record.state) == ("cancelled", "cancelled")
+        assert (await store.get_result("orders", "shop", "b"))[1] == b"result"
+        jobs = (await store.list_jobs(JobQuery(), now_ms=0)).jobs
+        assert {job.id: job.record.state for job in jobs} == {"a": "queued", "b": "succeeded", "c": "cancelled"}
 
 
 async def test_versions_policies_and_pauses_survive_a_crash(machine: Machine) -> None:
@@ -105,8 +103,8 @@ async def test_instances_leases_and_current_versions_end_with_the_process(machin
 
 async def test_expired_keys_leave_the_file_without_being_read(machine: Machine) -> None:
     async with machine.run() as (_, store):
-        await store.put_result("shop", "job", "orders", b"result", 200)
-    machine.clock.advance(2 * DAY_SECONDS)
+        await store.update_jobs("orders", "shop", {"job": SUCCESS})
+    machine.clock.advance(30 * DAY_SECONDS)
 
     async with machine.run() as (_, store):
         await store.put_offset("copy", 1)
@@ -124,15 +122,15 @@ async def test_full_disk_fails_writes_but_not_heartbeats_until_it_recovers(
         generation = await registry.register(make_instance())
         machine.query("CREATE TRIGGER full BEFORE INSERT ON key BEGIN SELECT RAISE(ABORT, 'no space'); END")
         with pytest.raises(StoreUnavailableError, match=r"registry\.db cannot be written \(no space\): free some"):
-            await store.put_result("shop", "job", "orders", b"result", 200)
+            await store.update_jobs("orders", "shop", {"job": SUCCESS})
         machine.clock.advance(10)
         assert await registry.heartbeat("orders", "a", generation, InstanceLoad())
         machine.query("DROP TRIGGER full")
         await until(lambda: "available again" in caplog.text)
-        await store.put_result("shop", "job", "orders", b"result", 200)
+        await store.update_jobs("orders", "shop", {"job": SUCCESS})
 
     async with machine.run() as (_, store):
-        assert await store.get_request("shop", "job") == RequestRecord(b"result", "orders")
+        assert (await store.get_result("orders", "shop", "job"))[1] == b"result"
 
 
 async def test_second_process_cannot_open_the_file(machine: Machine) -> None:

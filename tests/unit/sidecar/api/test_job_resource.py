@@ -5,7 +5,6 @@ import json
 
 import pytest
 
-from meshq.core.delivery.idempotency import RetentionLimits
 from meshq_sidecar.api.jobs.waits import POLL_SECONDS
 from tests.support.harness import Harness
 
@@ -79,14 +78,12 @@ async def test_wait_outlasts_a_redis_outage_and_ends_with_its_time_or_the_sideca
 
 
 async def test_resource_outlives_the_result(harness: Harness) -> None:
-    harness.retention = RetentionLimits(tombstone_ttl=2)
     ocr, front = await harness.start("ocr"), await harness.start_client("front", MESHQ_RESULT_TTL="2s")
     ocr.app.respond_with(200)
     job_id = await front.send("ocr")
-    for result_status in (410, 404):
-        await asyncio.sleep(3)
-        assert (await front.result(job_id)).status == result_status
-        assert (await front.api(f"GET /v1/jobs/{job_id}")).json()["state"] == "succeeded"
+    await asyncio.sleep(3)
+    assert (await front.result(job_id)).status == 410
+    assert (await front.api(f"GET /v1/jobs/{job_id}")).json()["state"] == "succeeded"
 
 
 async def test_listing_has_only_the_matching_jobs_of_this_service(harness: Harness) -> None:

@@ -5,6 +5,9 @@ from datetime import datetime
 
 import pytest
 
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.job_updates import Report
+from meshq.core.jobs import JobQuery, JobState
 from meshq_sidecar.api.jobs import sent_jobs
 from tests.support.harness import Harness, Pod, Response
 
@@ -109,14 +112,14 @@ async def test_expired_call_has_failed_status_with_deadline_error(harness: Harne
     assert (status_and_reason(response), response.error) == ((504, "failed", "deadline"), "deadline")
 
 
-async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
+async def test_result_is_kept_for_a_day_by_default(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
     call_id = await checkout.send("orders")
     await asyncio.sleep(1)
-    # simulating an hour is fast without running sidecars
+    # simulating a day is fast without running sidecars
     await asyncio.gather(orders.terminate(), checkout.terminate())
-    await asyncio.sleep(HOUR - 10)
+    await asyncio.sleep(24 * HOUR - 10)
     checkout = await harness.start_client("checkout")
 
     assert (await checkout.result(call_id)).status == 201
@@ -134,27 +137,30 @@ async def test_pending_call_record_is_still_stored_after_13_days(harness: Harnes
     with pytest.MonkeyPatch.context() as patch:  # 13 days would exceed the harness's time limit
         future_ms = harness.now_ms + 13 * 24 * HOUR * 1000
         patch.setattr(harness.clock, "mesh_ms", lambda: future_ms)
-        assert await harness.store.get_request("checkout", call_id) is not None
+        assert await harness.store.get_job("orders", "checkout", call_id) is not None
 
 
-@pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (303, "done"), (307, "failed"), (400, "failed")])
-async def test_status_code_of_a_result_is_reported_even_if_the_result_was_too_large_to_store(
+@pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (400, "failed")])
+async def test_status_code_is_reported_even_if_the_result_exceeds_the_quota(
     harness: Harness, status: int, request_status: str
 ) -> None:
-    checkout = await harness.start_client("checkout")
-    await harness.store.put_result("checkout", "abc", "orders", bytes(16 * 2**20), status)
+    harness.retention = RetentionLimits(max_bytes=1000)
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(status, bytes(2000))
 
-    response = await checkout.result("abc")
+    response = await checkout.result(await checkout.send("orders"))
 
     assert (status_and_reason(response), response.error) == ((409, request_status, None), "response-not-stored")
     assert response.headers["Meshq-Request-Code"] == str(status)
+    assert await orders.metric("meshq_results_not_stored_total") == 1
 
 
 async def test_request_status_returns_an_error_if_the_stored_result_is_corrupt(harness: Harness) -> None:
-    checkout = await harness.start_client("checkout")
-    await harness.store.put_result("checkout", "abc", "orders", bytes(100), 200)
+    _, checkout = await start_pods(harness)
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})
+    await harness.store.update_jobs("orders", "checkout", {call_id: Report(state=JobState.SUCCEEDED, result=bytes(9))})
 
-    assert (await checkout.result("abc")).error == "bad-gateway"
+    assert (await checkout.result(call_id)).error == "bad-gateway"
 
 
 async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
@@ -163,9 +169,8 @@ async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
     for call_id in ("0123456789abcdef" * 2, "a", "a/b", "", "%00", "%C3%A9", "x" * 65):
         assert ((await checkout.result(call_id)).status, await cancel(checkout, call_id)) == (404, 404), call_id
 
-    assert (
-        checkout.store.calls.count("get_request") == 8
-    )  # only the two valid ids, each looked up twice for each method
+    # Only the two valid IDs are looked up, twice for each method.
+    assert checkout.store.calls.count("find_callee") == 8
 
 
 async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harness) -> None:
@@ -181,14 +186,15 @@ async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harne
 
 
 async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> None:
-    checkout = await harness.start_client("checkout")
-    await harness.store.record_accepted("checkout", "orders", ["abc"], 60)
+    _, checkout = await start_pods(harness)
+    call_id = await checkout.send("orders")
+    await asyncio.sleep(1)
     harness.faults.latency("store", 1)
 
-    reads = [checkout.request("GET /v1/jobs/abc/result") for _ in range(17)]
+    reads = [checkout.request(f"GET /v1/jobs/{call_id}/result") for _ in range(17)]
     await asyncio.sleep(0.5)
 
-    assert checkout.store.calls.count("get_request") == 16
+    assert checkout.store.calls.count("get_result") == 16
     assert [(await read).status for read in reads] == [202] * 17
 
 
@@ -198,19 +204,17 @@ async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> Non
 async def test_accepted_calls_are_recorded_in_batches_by_service(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sent_jobs, "FLUSH_BATCH_SIZE", 4)
+    monkeypatch.setattr("meshq.messaging.jobs.MAX_UPDATES_PER_WRITE", 2)
     _, checkout = await start_pods(harness)
     await harness.start("stock")
-    services = ["orders", "stock"] * 3
-    with harness.faults.outage("store", checkout, method="record_accepted") as outage:
-        ids = [await checkout.send(service) for service in services]
+    with harness.faults.outage("store", checkout, method="update_jobs") as outage:
+        services = {await checkout.send(name, headers={"Meshq-Delay": "1h"}): name for name in ["orders", "stock"] * 3}
         await harness.settle()
 
     await asyncio.sleep(1.1)
 
-    assert checkout.store.calls.count("record_accepted") - outage.hits == 4
-    records = [await harness.store.get_request("checkout", call_id) for call_id in ids]
-    assert [record and record.callee for record in records] == services
+    assert checkout.store.calls.count("update_jobs") - outage.hits == 4
+    assert {job.id: job.service for job in (await harness.store.list_jobs(JobQuery(), harness.now_ms)).jobs} == services
 
 
 async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_reports_its_status(harness: Harness) -> None:
@@ -234,22 +238,18 @@ async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_repor
 async def test_number_of_accepted_calls_kept_in_memory_is_limited(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sent_jobs, "MAX_UNWRITTEN_JOBS", 2)
-    monkeypatch.setattr(sent_jobs, "MAX_REMEMBERED_CALLEES", 1)
+    monkeypatch.setattr(sent_jobs, "MAX_REMEMBERED_JOBS", 2)
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("store"):
         ids = [await checkout.send("orders") for _ in range(3)]
         assert [(await checkout.result(call_id)).status for call_id in ids] == [503, 202, 202]
-    await asyncio.sleep(1.1)
-    with harness.faults.outage("store"):
-        assert [(await checkout.result(call_id)).status for call_id in ids] == [503, 503, 202]
 
 
 async def test_accepted_calls_are_flushed_to_the_store_at_shutdown(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
-    with harness.faults.outage("store", checkout, method="record_accepted"):
-        call_id = await checkout.send("orders")
+    with harness.faults.outage("store", checkout, method="update_jobs"):
+        call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})
         await harness.settle()
 
     await checkout.stop()
@@ -262,8 +262,8 @@ async def test_request_status_finds_a_call_that_another_instance_has_just_accept
     replica = await harness.start_client("checkout")
     await checkout.send("orders")
     await harness.settle()
-    call_id = await checkout.send("orders")  # waits for the next batch
-    assert await harness.store.get_request("checkout", call_id) is None
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})  # waits for the next batch
+    assert await harness.store.get_job("orders", "checkout", call_id) is None
 
     assert (await replica.result(call_id)).status == 202
 
@@ -292,15 +292,15 @@ async def test_job_whose_record_is_lost_gets_404_until_it_is_recorded_again(harn
 @pytest.mark.parametrize("recorded", [True, False])
 async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, recorded: bool) -> None:
     orders, checkout = await start_pods(harness)
-    outage = harness.faults.outage("store", checkout, method="record_accepted")
+    outage = harness.faults.outage("store", checkout, method="update_jobs")
     if recorded:
         outage.end()
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "11s"})
     await harness.settle()
+    outage.end()
 
     assert await cancel(checkout, call_id) == 204
 
-    outage.end()
     for _ in ("before its delivery", "afterwards"):
         assert status_and_reason(await checkout.result(call_id)) == (410, "failed", "cancelled")
         assert await cancel(checkout, call_id) == 204

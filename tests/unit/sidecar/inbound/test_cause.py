@@ -1,5 +1,6 @@
 """The `Meshq-Cause` response header: it is stored with the dead letter, and never reaches a caller."""
 
+import asyncio
 import base64
 import json
 
@@ -64,7 +65,7 @@ async def test_cause_reaches_no_kind_of_caller(harness: Harness) -> None:
             native_properties={},
         )
         await harness.publish_raw(native, "legacy")
-        await harness.settle()
+        await asyncio.sleep(0.1)  # the callback waits for the job's record
 
     assert (len(shop.app.requests), (await harness.depth("replies")).ready, mirror.broker.published) == (2, 2, [])
     assert [row["cause"] for row in await harness.dead_letters("ocr.v1")] == [CAUSE] * 2

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode
@@ -56,11 +57,12 @@ async def test_copy_on_another_instance_waits_for_the_running_job_and_is_then_dr
     assert (await harness.depth(WORK), len(await harness.dead_letters("orders.v1"))) == ((0, 0), status == 400)
 
 
-async def test_job_runs_again_if_its_holder_dies_before_the_result_is_confirmed(harness: Harness) -> None:
+async def test_job_runs_again_if_its_holder_dies_before_the_result_is_stored(harness: Harness) -> None:
     first, shop = await harness.start("orders"), await harness.start_client("shop")
-    harness.faults.hold_publishes(first)
-    first.app.respond_with(200)
     job_id = await shop.send("orders")
+    request = await first.app.next_request()
+    harness.faults.outage("store", first)
+    request.respond(200)
     await asyncio.sleep(2)
     await first.kill()
     (await harness.start("orders")).app.respond_with(201)
@@ -210,7 +212,9 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
     monkeypatch.setattr(orders.store, "update_jobs", fail_during_read)
     await asyncio.sleep(5)
 
-    assert [publication.kind for publication in orders.broker.published] == ["result"]
+    assert (await shop.result(job_id)).headers["Meshq-Job-State"] == "cancelled"
+    assert await harness.depth(topology.key_queue("orders.v1", topology.get_partition("a"))) == (0, 0)
+    assert (len(orders.app.requests), orders.broker.published) == (1, [])
 
 
 async def test_expired_copy_does_not_fail_a_job_that_has_been_replayed(harness: Harness) -> None:

@@ -132,16 +132,15 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 )
 async def test_caller_cannot_direct_results_to_another_service(harness: Harness, address: str) -> None:
     orders = await harness.start("orders")
+    call = CALL.with_delivery(reply_copy_to=address, callback=b"/done")
     for status in (200, 400):
-        await publish(
-            harness, encode(replace(CALL, id=f"m{status}").with_delivery(reply_copy_to=address)), reply_to=address
-        )
+        await publish(harness, encode(replace(call, id=f"m{status}")), reply_to=address)
         (await orders.app.next_request()).respond(status)
 
     assert await harness.depth(WORK) == (0, 0)
     assert [publication.exchange for publication in orders.broker.published] == [topology.DEAD_LETTER_EXCHANGE]
 
-    await publish(harness, encode(CALL.with_delivery(reply_copy_to=address)))
+    await publish(harness, encode(call))
     (await orders.app.next_request()).respond()
     await harness.settle()
     assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
@@ -515,12 +514,13 @@ async def test_store_calls_of_the_job_history_are_batched(harness: Harness) -> N
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
     await pause(orders)
+    await asyncio.sleep(15)  # a new sidecar also checks each record before it acquires the lease
     await send_many(checkout, 30)
     await resume(orders)
     await asyncio.sleep(5)
 
     assert len(orders.app.requests) == 30
-    assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) <= 10
+    assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) <= 12, "for 60 commands"
 
 
 # --- unreadable messages ----------------------------------------------------------------------------------------------
@@ -597,7 +597,8 @@ async def test_message_in_a_newer_wire_version_waits_for_an_upgraded_sidecar(
     assert (request.id, request.headers["Meshq-Caller"]) == ("m1", "checkout")
     request.respond()
     assert await harness.depth(WORK) == (0, 0)
-    assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
+    record, result = await harness.store.get_result("orders", "checkout", "m1")
+    assert (record.state, decode(result)[0].status) == ("succeeded", 200)
 
 
 @pytest.mark.parametrize(("age_ms", "expired"), [(WEEK_MS, True), (WEEK_MS - 1000, False), (-WEEK_MS, False)])
@@ -753,13 +754,13 @@ async def test_call_that_outlasts_drain_timeout_is_requeued_without_counting_an_
     assert (await harness.depth(WORK), orders.broker.published) == ((1, 0), [])
 
 
-async def test_drain_timeout_names_the_servers_if_only_a_result_is_unconfirmed(
+async def test_drain_timeout_names_the_servers_if_only_a_result_is_unwritten(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     orders, checkout = await start(harness, MESHQ_DRAIN_TIMEOUT="2s")
     await checkout.send("orders")
     job = await orders.app.next_request()
-    harness.faults.hold_confirms(orders)
+    harness.faults.outage("store", orders)
     job.respond(200)
 
     await orders.terminate()

@@ -184,19 +184,20 @@ async def test_stored_response_is_returned_only_for_identical_credentials(harnes
 
 
 @pytest.mark.parametrize(
-    ("size", "first_error", "second_error"),
+    ("size", "job_error", "call_error"),
     [(128 * 1024, None, None), (128 * 1024 + 1, "too-large", "response-not-stored")],
     ids=["stored", "over MESHQ_MAX_BODY"],
 )
 async def test_idempotency_key_is_marked_processed_even_if_the_response_is_too_large_to_store(
-    harness: Harness, size: int, first_error: str | None, second_error: str | None
+    harness: Harness, size: int, job_error: str | None, call_error: str | None
 ) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="128KiB")
     orders.app.respond_with(201, bytes(size))
 
     results = [await checkout.result(await pay_durably(checkout)) for _ in range(2)]
+    call = await pay(checkout)  # it gets the key's stored response, whereas the repeated job keeps its result
 
-    assert [result.error for result in results] == [first_error, second_error]
+    assert [response.error for response in (*results, call)] == [job_error, job_error, call_error]
     assert [result.headers["Meshq-Request-Status"] for result in results] == ["done", "done"]
     assert (len(orders.app.requests), await harness.dead_letters("orders.v1")) == (1, [])
 
@@ -229,12 +230,12 @@ async def test_response_is_stored_before_the_message_is_acknowledged(harness: Ha
     call_id = await pay_durably(checkout)
     request = await orders.app.next_request()
 
-    harness.faults.latency("store", 2, orders)
-    request.respond(201)
-    await asyncio.sleep(1)
-    harness.faults.outage("broker", orders).end()
-    assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 1), 202)
-    await asyncio.sleep(3)  # the job's record is written too
+    with harness.faults.latency("store", 2, orders):
+        request.respond(201)
+        await asyncio.sleep(1)
+        harness.faults.outage("broker", orders).end()
+        assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 1), 202)
+    await asyncio.sleep(3)
 
     assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 0), 201)
 

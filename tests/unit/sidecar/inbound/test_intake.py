@@ -37,16 +37,16 @@ async def start(harness: Harness, concurrency: int | None = 8) -> tuple[Pod, Pod
     return orders, await harness.start_client("checkout")
 
 
-async def process(harness: Harness, pod: Pod, count: int, result_bytes: float = 0) -> list[AppRequest]:
+async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:
     """Respond to `count` requests one by one, and check the budget before each."""
     requests = []
     for _ in range(count):
         requests.append(await pod.app.next_request())
-        assert await pod.metric("meshq_buffered_bytes") - result_bytes <= BUDGET_BYTES - result_bytes / 2
+        assert await pod.metric("meshq_buffered_bytes") <= BUDGET_BYTES
         assert requests[-1].attempt == 1
         requests[-1].respond()
     await asyncio.sleep(0.1)
-    assert await pod.metric("meshq_buffered_bytes") == result_bytes
+    assert await pod.metric("meshq_buffered_bytes") == 0
     return requests
 
 
@@ -195,14 +195,14 @@ async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(
     assert await harness.depth(WORK) == (0, 32)
 
 
-async def test_consuming_pauses_while_unconfirmed_results_exceed_the_memory_budget(harness: Harness) -> None:
+async def test_consuming_pauses_while_unwritten_results_exceed_the_memory_budget(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=2)
     orders.app.respond_with(200, LARGE_BODY)
     await orders.api("POST /v1/self/pause", json={})
     for _ in range(12):
         await checkout.send("orders")
 
-    with harness.faults.hold_confirms(orders, exchange=topology.REPLIES_EXCHANGE):
+    with harness.faults.outage("store", orders, method="reserve_result"):
         await orders.api("POST /v1/self/resume")
         await asyncio.sleep(3)
         assert len(orders.app.requests) < 12
@@ -232,22 +232,18 @@ async def test_app_gets_no_further_calls_while_unsent_responses_exceed_the_memor
     assert len(orders.app.in_flight) == 3
 
 
-async def test_large_results_that_wait_for_the_store_do_not_block_other_messages(harness: Harness) -> None:
+async def test_unwritten_result_counts_six_times_against_the_memory_budget(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    (await harness.start("billing")).app.respond_with(201, LARGE_BODY, after=1)
-    call_ids = [await orders.send("billing") for _ in range(3)]
+    await checkout.send("orders")
+    request = await orders.app.next_request()
 
-    with harness.faults.outage("store", orders, method="put_result"):
-        await asyncio.sleep(2)
-        assert await harness.depth("meshq.orders.results") == (2, 1)
-        result_bytes = await orders.metric("meshq_buffered_bytes")
-        for _ in range(5):
-            await checkout.send("orders", body=LARGE_BODY)
-        await process(harness, orders, 5, result_bytes)
-    await asyncio.sleep(5)
+    with harness.faults.outage("store", orders, method="update_jobs"):
+        request.respond(201, LARGE_BODY)
+        await asyncio.sleep(1)
+        assert await orders.metric("meshq_buffered_bytes") == 6 * len(LARGE_BODY)
+    await asyncio.sleep(1)
 
-    assert await harness.depth("meshq.orders.results") == (0, 0)
-    assert {(await orders.result(call_id)).headers["Meshq-Request-Status"] for call_id in call_ids} == {"done"}
+    assert await orders.metric("meshq_buffered_bytes") == 0
 
 
 async def test_pause_requeues_prefetched_messages_while_the_memory_budget_is_exhausted(harness: Harness) -> None:

@@ -80,4 +80,4 @@ async def test_stopping_sidecar_fetches_no_more_jobs(harness: Harness) -> None:
         await checkout.send("orders")
         depth = await harness.depth("meshq.orders.v1.work")
         await stopping
-    assert depth == (1, 0)
+    assert depth == (1, 1), "the first job waits for Redis, and the second stays in the queue"

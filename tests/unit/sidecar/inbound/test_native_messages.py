@@ -540,11 +540,11 @@ async def test_message_is_acknowledged_after_its_external_dead_letter_and_502_re
     orders = await start(harness, path="/{type}", deadLetters={"queue": "rejected"})
     confirms = harness.faults.hold_confirms(orders).on_end
     await publish(harness, reply_to="berlin")
-    assert [await harness.depth(queue) for queue in ("rejected", "berlin")] == [(1, 0), (1, 0)]
 
-    for unacknowledged in (1, 0):
+    for queue in ("rejected", "berlin"):
+        assert (await harness.depth(queue), await harness.depth("invoices")) == ((1, 0), (0, 1))
         confirms.pop()()
-        assert await harness.depth("invoices") == (0, unacknowledged)
+    assert await harness.depth("invoices") == (0, 0)
 
 
 async def test_clients_with_identical_messages_get_their_own_replies_after_reconnect(harness: Harness) -> None:

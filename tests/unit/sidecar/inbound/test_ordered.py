@@ -86,35 +86,21 @@ async def test_calls_with_one_ordering_key_run_in_order_while_other_keys_run_con
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize(
-    ("status", "exchange"), [(200, topology.REPLIES_EXCHANGE), (400, topology.DEAD_LETTER_EXCHANGE)]
-)
+@pytest.mark.parametrize("status", [200, 400], ids=["unwritten result", "unconfirmed dead letter"])
 async def test_call_waits_until_the_previous_call_with_its_ordering_key_is_settled(
-    harness: Harness, status: int, exchange: str
+    harness: Harness, status: int
 ) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
+    a1 = await expect(orders, "a1")
+    faults = harness.faults
 
-    with harness.faults.hold_confirms(orders, exchange=exchange):
-        (await expect(orders, "a1")).respond(status)
+    with faults.outage("store", orders, method="reserve_result") if status == 200 else faults.hold_confirms(orders):
+        a1.respond(status)
         await asyncio.sleep(2)
         assert received_names(orders) == ["a1"]
 
     await expect(orders, "a2")
-
-
-async def test_ordered_call_starts_without_a_pause_after_a_batch_of_results(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    await send(checkout, "a1", "a2", "a3", "b1")
-    with harness.faults.hold_confirms(orders, exchange=topology.REPLIES_EXCHANGE):
-        for request in await expect(orders, "a1"), await expect(orders, "b1"):
-            request.respond()
-        await asyncio.sleep(1)
-
-    (await expect(orders, "a2")).respond()
-    await harness.settle()
-
-    assert received_names(orders)[-1] == "a3"
 
 
 async def test_poison_message_blocks_only_its_ordering_key_until_it_is_dead_lettered(harness: Harness) -> None:
@@ -281,7 +267,7 @@ async def test_draining_instance_keeps_partition_until_running_calls_are_settled
     a1.respond()
     await asyncio.sleep(1)
     with harness.faults.hold_confirms(orders):
-        b1.respond()
+        b1.respond(400)
         await asyncio.sleep(1)
         assert (received_names(other), shutdown.done()) == ([], False)
 

@@ -1,4 +1,4 @@
-"""Results of a service's own durable calls: authentication, storage and callbacks."""
+"""Job results: the worker stores them, and the caller authenticates those that have a callback."""
 
 import asyncio
 from typing import Any
@@ -15,6 +15,7 @@ from meshq.messaging.signing_keys import SigningKeys
 from meshq_sidecar.inbound.admission.limits import compute_prefetch
 from tests.support.harness import Harness, Pod
 
+WORK = "meshq.orders.v1.work"
 RESULTS = "meshq.checkout.results"
 CALLBACKS = "meshq.checkout.callbacks"
 CALLBACK = {"Meshq-Callback": "/done?x=1"}
@@ -26,14 +27,13 @@ async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod,
     return await harness.start("orders", user=user), await harness.start("checkout", user=user, **settings)
 
 
-async def publish(harness: Harness, user: str, *records: Record) -> None:
-    body = b"".join(map(encode, records))
+async def publish(harness: Harness, user: str, record: Record) -> None:
     await harness.publish_raw(
         Publication(
             exchange=topology.REPLIES_EXCHANGE,
             routing_key="checkout.results",
-            body=body,
-            message_id=records[0].id,
+            body=encode(record),
+            message_id=record.id,
             kind="result",
         ),
         user,
@@ -47,7 +47,7 @@ async def publish(harness: Harness, user: str, *records: Record) -> None:
 async def test_durable_call_result_is_stored_and_posted_to_the_callback_path(harness: Harness, user: str) -> None:
     orders, checkout = await start(harness, user)
     orders.app.respond_with(201, b"made", headers={"Content-Type": "text/plain", "Set-Cookie": "a=b"})
-    harness.faults.outage("store", method="record_accepted")  # the signed id alone must authenticate the result
+    harness.faults.outage("store", checkout, method="get_job")  # the signed id alone must authenticate the result
     call_id = await checkout.send("orders", headers=CALLBACK)
 
     callback = await checkout.app.next_request()
@@ -117,16 +117,14 @@ async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness,
 
 
 @pytest.mark.parametrize("headers", [CALLBACK, {}])
-async def test_result_with_a_forged_callback_path_is_stored_but_its_callback_is_not_called(
-    harness: Harness, headers: Any
-) -> None:
+async def test_result_with_a_forged_callback_path_is_dropped(harness: Harness, headers: Any) -> None:
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
 
     await publish(harness, "orders", replace(RESULT, id=call_id, callback=b"/admin"))
 
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
-    assert (await checkout.result(call_id)).status == 201
+    assert await checkout.metric("meshq_forged_replies_total") == 1
 
 
 async def test_request_from_another_service_in_results_queue_is_dead_lettered(harness: Harness) -> None:
@@ -151,43 +149,63 @@ async def test_request_from_another_service_in_results_queue_is_dead_lettered(ha
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
 
 
-async def test_oversized_batch_of_results_becomes_one_dead_letter(harness: Harness) -> None:
-    await harness.start("checkout")
-
-    await publish(harness, "evil", *[replace(RESULT, id=f"r{number}") for number in range(51)])
-
-    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
-
-
 # --- storage ----------------------------------------------------------------------------------------------------------
 
 
-async def test_results_stay_unacknowledged_until_store_is_available(harness: Harness) -> None:
+async def test_finished_job_stays_unacknowledged_until_its_worker_can_write_the_result(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    orders.app.respond_with(201)
+    job_id = await checkout.send("orders")
+    request = await orders.app.next_request()
 
-    with harness.faults.outage("store", checkout):
-        sent = [await checkout.send("orders"), await checkout.send("orders", headers=CALLBACK)]
-        await asyncio.sleep(9.5)
-        assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 2), [])
-    await asyncio.sleep(2)
+    with harness.faults.outage("store", orders):
+        request.respond(201, b"made")
+        await asyncio.sleep(30)
+        assert (await harness.depth(WORK), (await checkout.result(job_id)).status) == ((0, 1), 202)
+    await asyncio.sleep(1)
 
-    assert [(await checkout.result(call_id)).status for call_id in sent] == [201, 201]
-    assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 0), 1)
+    assert (await harness.depth(WORK), (await checkout.result(job_id)).body) == ((0, 0), b"made")
+    assert len(orders.app.requests) == 1
+
+
+async def test_job_without_a_callback_completes_without_its_caller_or_any_publish(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    job_id = await checkout.send("orders")
+    await checkout.terminate()
+
+    (await orders.app.next_request()).respond(201, b"made")
+
+    assert (await harness.depth(WORK), orders.broker.published) == ((0, 0), [])
+    successor = await harness.start_client("checkout")
+    assert (await successor.result(job_id)).body == b"made"
+
+
+async def test_waiting_caller_gets_its_copy_of_the_result_only_after_the_write(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call = checkout.call("orders", "POST /", headers={"Prefer": "respond-async, wait=10"})
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("store", orders, method="update_jobs"):
+        request.respond(201, b"made")
+        await asyncio.sleep(3)
+        assert (call.done(), orders.broker.published) == (False, [])
+
+    assert ((await call).body, [each.kind for each in orders.broker.published]) == (b"made", ["reply"])
+    assert (await checkout.result(request.id)).body == b"made"
 
 
 @pytest.mark.slow
-async def test_results_are_stored_while_callbacks_wait_for_a_busy_app(harness: Harness) -> None:
+async def test_results_leave_their_queue_while_callbacks_wait_for_a_busy_app(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     orders.app.respond_with(201)
 
     for _ in range(compute_prefetch(1, service_time_seconds=0.0) + 1):
-        call_id = await checkout.send("orders", headers=CALLBACK)
-        await asyncio.sleep(0.1)  # so that the results are not batched
-        assert (await checkout.result(call_id)).status == 201
+        await checkout.send("orders", headers=CALLBACK)
+    await asyncio.sleep(1)
+
+    assert await harness.depth(RESULTS) == (0, 0)
 
 
-async def test_draining_instance_stores_results_but_leaves_callbacks_to_another_instance(harness: Harness) -> None:
+async def test_draining_instance_reads_results_but_leaves_callbacks_to_another_instance(harness: Harness) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=CALLBACK)
     await checkout.api("POST /v1/self/drain")
@@ -200,12 +218,11 @@ async def test_draining_instance_stores_results_but_leaves_callbacks_to_another_
     assert (callback.headers["Meshq-Request-Id"], callback.attempt, checkout.app.requests) == (call_id, 1, [])
 
 
-async def test_shutdown_requeues_a_batch_whose_results_are_not_all_stored_after_two_seconds(harness: Harness) -> None:
+async def test_shutdown_requeues_a_result_whose_callback_is_not_published_after_two_seconds(harness: Harness) -> None:
     _, checkout = await start(harness)
-    first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
-    checkout.app.respond_with(200)
-    harness.faults.outage("store", checkout, method="get_request")  # only the unverified result needs this lookup
-    await publish(harness, "orders", replace(RESULT, id=first, callback=b""), replace(RESULT, id=second))
+    job_id = await checkout.send("orders", headers=CALLBACK)
+    await harness.settle()
+    await publish(harness, "orders", replace(RESULT, id=job_id))  # its callback waits for the running job's record
     assert await harness.depth(RESULTS) == (0, 1)
     started_at = harness.now
 
@@ -215,6 +232,20 @@ async def test_shutdown_requeues_a_batch_whose_results_are_not_all_stored_after_
 
 
 # --- callbacks --------------------------------------------------------------------------------------------------------
+
+
+async def test_callback_handler_can_read_the_finished_job_although_the_write_is_slow(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    job_id = await checkout.send("orders", headers=CALLBACK)
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("store", orders, method="update_jobs"):
+        request.respond(201, b"made")
+        await asyncio.sleep(3)
+        assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 1), [])
+
+    await checkout.app.next_request()
+    assert (await checkout.result(job_id)).body == b"made"
 
 
 async def test_callback_receives_the_failure_of_a_dead_lettered_call(harness: Harness) -> None:
@@ -274,42 +305,40 @@ async def test_result_that_the_operator_replays_is_attributed_to_the_service_tha
 
     await publish(harness, "meshq-control", replace(RESULT, id=call_id))
 
-    assert (await checkout.app.next_request()).headers["Meshq-Caller"] == "orders"
-    assert (await checkout.result(call_id)).body == b"made"
+    callback = await checkout.app.next_request()
+    assert (callback.headers["Meshq-Caller"], callback.body) == ("orders", b"made")
 
 
-async def test_paused_instance_stores_result_and_delays_callback_without_counting_attempts(harness: Harness) -> None:
+async def test_paused_instance_delays_callback_without_counting_attempts(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
     await checkout.api("POST /v1/self/pause", json={})
     call_id = await checkout.send("orders", headers=CALLBACK)
     started_at = harness.now
 
-    assert ((await checkout.result(call_id)).status, await harness.depth(RESULTS)) == (201, (0, 0))
     await asyncio.sleep(6)
+    assert ((await checkout.result(call_id)).status, await harness.depth(RESULTS)) == (201, (0, 0))
     await checkout.api("POST /v1/self/resume")
 
     callback = await checkout.app.next_request()
     assert (callback.attempt, round(callback.received_at - started_at)) == (1, 6)
 
 
-async def test_callback_is_retried_without_storing_its_result_again_if_the_app_refuses_the_connection(
-    harness: Harness,
-) -> None:
-    _, checkout = await start(harness)
-    first, second = await checkout.send("orders", headers=CALLBACK), await checkout.send("orders")
+async def test_callback_uses_no_attempt_if_the_app_refuses_the_connection(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    job_id = await checkout.send("orders", headers=CALLBACK)
     checkout.app.stop()
 
-    await publish(harness, "orders", replace(RESULT, id=first), replace(RESULT, id=second, callback=b""))
+    (await orders.app.next_request()).respond(201)
+    await asyncio.sleep(0.1)
     assert await harness.depth(RESULTS) == (0, 0)
     await checkout.app.start()
 
     callback = await checkout.app.next_request()
-    assert (callback.headers["Meshq-Request-Id"], callback.attempt) == (first, 1)
-    assert checkout.store.calls.count("put_result") == 2
+    assert (callback.headers["Meshq-Request-Id"], callback.attempt) == (job_id, 1)
 
 
-@pytest.mark.parametrize("moment", ["while storing", "during callback", "before response"])
+@pytest.mark.parametrize("moment", ["while reading the record", "during callback", "before response"])
 async def test_callback_is_posted_only_once_if_the_broker_connection_is_lost(harness: Harness, moment: str) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
@@ -317,25 +346,16 @@ async def test_callback_is_posted_only_once_if_the_broker_connection_is_lost(har
     harness.faults.latency("store", 1, checkout)
     await checkout.send("orders", headers=CALLBACK)
 
-    await asyncio.sleep(0.5 if moment == "while storing" else 1.5)
+    if moment == "while reading the record":
+        await asyncio.sleep(0.5)
+        assert await harness.depth(RESULTS) == (0, 1)
+    else:
+        await harness.until(lambda: checkout.app.in_flight)
     with harness.faults.outage("broker", checkout):
         await asyncio.sleep(2 if moment == "before response" else 0)
     await asyncio.sleep(10)
 
     assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 0), 1)
-
-
-async def test_result_stored_during_broker_outage_is_not_stored_again(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(201)
-    harness.faults.latency("store", 1, checkout)
-    await checkout.send("orders")
-    assert await harness.depth(RESULTS) == (0, 1)
-
-    with harness.faults.outage("broker", checkout):
-        await asyncio.sleep(2)
-
-    assert (await harness.depth(RESULTS), checkout.store.calls.count("put_result")) == ((0, 0), 1)
 
 
 # --- password rotation ------------------------------------------------------------------------------------------------
@@ -394,14 +414,14 @@ async def test_result_waits_for_a_sibling_to_restore_its_signing_key(
 
 
 async def test_forged_results_do_not_block_real_ones_while_registry_reads_fail(harness: Harness) -> None:
-    _, checkout = await start(harness)
-    job_id = await checkout.send("orders", headers=CALLBACK)
+    orders, checkout = await start(harness)
+    await checkout.send("orders", headers=CALLBACK)
     harness.faults.outage("registry", checkout)
     await asyncio.sleep(5)
 
-    for batch in "ab":
-        await publish(harness, "orders", *[replace(RESULT, id=f"forged-{batch}{number}") for number in range(35)])
-    await publish(harness, "orders", replace(RESULT, id=job_id))
+    for number in range(2):
+        await publish(harness, "orders", replace(RESULT, id=f"forged-{number}"))
+    (await orders.app.next_request()).respond(201)
     await asyncio.sleep(1)
     assert (len(checkout.app.requests), await harness.depth(RESULTS)) == (1, (0, 2))
 

@@ -1,4 +1,4 @@
-"""Settlement: a message is acknowledged only after the broker has confirmed its result, retry or dead letter."""
+"""Settlement: a message is acknowledged only after its outcome is written, and what replaces it is confirmed."""
 
 import asyncio
 from typing import Any
@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DurableOptions, Request
-from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication, PublishOutcome
-from tests.support.harness import AppRequest, Harness, Pod
+from tests.support.harness import Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
 CALL = Request(
@@ -22,17 +22,20 @@ CALL = Request(
     caller="checkout",
     delivery=DurableOptions(accepted_ms=1),
 )
+CALLBACK = {"Meshq-Callback": "/done"}
 OUTCOMES = [
-    pytest.param(200, topology.REPLIES_EXCHANGE, id="result"),
+    pytest.param(200, topology.REPLIES_EXCHANGE, id="callback"),
     pytest.param(500, topology.DELAY_EXCHANGE, id="retry"),
     pytest.param(400, topology.DEAD_LETTER_EXCHANGE, id="dead letter"),
-    pytest.param(400, topology.REPLIES_EXCHANGE, id="result of dead letter"),
+    pytest.param(400, topology.REPLIES_EXCHANGE, id="callback of dead letter"),
 ]
 """The application's status, and the exchange of a publish that must be confirmed before the acknowledgement."""
 
 
 async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
-    return await harness.start("orders", MESHQ_RETRY="2:10s", **settings), await harness.start_client("checkout")
+    orders, checkout = await harness.start("orders", MESHQ_RETRY="2:10s", **settings), await harness.start("checkout")
+    checkout.app.respond_with(204)
+    return orders, checkout
 
 
 async def publish(harness: Harness, request: Request, **fields: Any) -> None:
@@ -45,21 +48,6 @@ async def publish(harness: Harness, request: Request, **fields: Any) -> None:
         reply_to="checkout.results",
     )
     await harness.publish_raw(replace(call, **fields), "checkout")
-
-
-async def start_calls(orders: Pod, checkout: Pod, count: int) -> list[AppRequest]:
-    """Return `count` concurrent requests. One quick response first raises the adaptive concurrency limit."""
-    for _ in range(count + 1):
-        await checkout.send("orders")
-    (await orders.app.next_request()).respond()
-    requests = await orders.app.next_requests(count)
-    await asyncio.sleep(0.001)
-    orders.broker.published.clear()
-    return requests
-
-
-def result_batches(pod: Pod) -> list[list[str]]:
-    return [[record.id for record in decode(item.body)] for item in pod.broker.published if item.kind == "result"]
 
 
 async def assert_settled_once(harness: Harness, orders: Pod, checkout: Pod, call_id: str, status: int) -> None:
@@ -79,7 +67,7 @@ async def test_acknowledgement_and_drain_wait_for_the_publisher_confirm(
     harness: Harness, status: int, exchange: str
 ) -> None:
     orders, checkout = await start(harness)
-    await checkout.send("orders")
+    await checkout.send("orders", headers=CALLBACK)
 
     with harness.faults.hold_confirms(orders, exchange=exchange):
         (await orders.app.next_request()).respond(status)
@@ -93,7 +81,7 @@ async def test_acknowledgement_and_drain_wait_for_the_publisher_confirm(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
-async def test_message_stays_unacknowledged_until_its_result_retry_or_dead_letter_is_published(
+async def test_message_stays_unacknowledged_until_its_callback_retry_or_dead_letter_is_published(
     harness: Harness, status: int, exchange: str
 ) -> None:
     orders, checkout = await start(harness)
@@ -103,7 +91,7 @@ async def test_message_stays_unacknowledged_until_its_result_retry_or_dead_lette
     if exchange == topology.DEAD_LETTER_EXCHANGE:
         failures.append(PublishOutcome.TOO_LARGE)  # although it cannot be shortened
     injections = [harness.faults.fail_publishes(failure, orders, exchange=exchange, times=1) for failure in failures]
-    call_id = await checkout.send("orders")
+    call_id = await checkout.send("orders", headers=CALLBACK)
 
     with harness.faults.fail_publishes(PublishOutcome.FULL, orders, exchange=exchange) as last:
         (await orders.app.next_request()).respond(status)
@@ -125,7 +113,7 @@ async def test_publish_retries_back_off_after_a_nack_but_not_if_the_confirm_wind
 ) -> None:
     orders, checkout = await start(harness)
     injected = harness.faults.fail_publishes(failure, orders)
-    await checkout.send("orders")
+    await checkout.send("orders", headers=CALLBACK)
     (await orders.app.next_request()).respond()
     await asyncio.sleep(0.01)
 
@@ -140,7 +128,7 @@ async def test_publish_retries_back_off_after_a_nack_but_not_if_the_confirm_wind
 async def test_message_stays_in_queue_if_sidecar_stops_before_confirm(harness: Harness) -> None:
     orders, checkout = await start(harness)
     injected = harness.faults.fail_publishes(PublishOutcome.REJECTED, orders)
-    await checkout.send("orders")
+    await checkout.send("orders", headers=CALLBACK)
     (await orders.app.next_request()).respond()
     await harness.settle()
 
@@ -150,48 +138,14 @@ async def test_message_stays_in_queue_if_sidecar_stops_before_confirm(harness: H
     assert (await harness.depth(WORK), injected.hits) == ((1, 0), 1)
 
 
-async def test_unroutable_result_is_dropped_and_counted(harness: Harness) -> None:
+async def test_unroutable_result_for_a_callback_is_dropped_and_counted(harness: Harness) -> None:
     orders, _ = await start(harness)
-    await publish(harness, CALL)
-    await publish(harness, replace(CALL, id="m2"), reply_to="checkout.gone.1")
+    orders.app.respond_with()
 
-    for request in await orders.app.next_requests(2):
-        request.respond()
+    await publish(harness, CALL.with_delivery(callback=b"/done"), reply_to="checkout.gone.1")
 
     assert (await harness.depth(WORK), await harness.depth(DEAD)) == ((0, 0), (0, 0))
-    assert result_batches(orders) == [["m1"], ["m2"]]
     assert await orders.metric("meshq_results_unroutable_total") == 1
-
-
-# --- batches of results -----------------------------------------------------------------------------------------------
-
-
-async def test_result_batch_settles_all_its_calls_once_a_publish_retry_succeeds(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    requests = await start_calls(orders, checkout, 4)
-    harness.faults.fail_publishes(PublishOutcome.REJECTED, orders, times=2)
-
-    for request in requests:
-        request.respond(201, request.id.encode())
-    assert await harness.depth(WORK) == (0, 4)
-    await asyncio.sleep(3)
-
-    sent = [request.id for request in requests]
-    assert (result_batches(orders), await harness.depth(WORK)) == ([sent], (0, 0))
-    assert [(await checkout.result(call_id)).body.decode() for call_id in sent] == sent
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("count", "size", "batches"), [(52, 0, [50, 2]), (3, 30_000, [2, 1]), (2, 32_768, [1, 1])])
-async def test_result_batches_are_limited_in_count_and_bytes(
-    harness: Harness, count: int, size: int, batches: list[int]
-) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="60")
-    for request in await start_calls(orders, checkout, count):
-        request.respond(200, bytes(size))
-
-    assert await harness.depth(WORK) == (0, 0)
-    assert [len(batch) for batch in result_batches(orders)] == batches
 
 
 # --- the broker's size limit ------------------------------------------------------------------------------------------
@@ -239,22 +193,17 @@ async def test_dead_letter_or_retry_over_the_broker_size_limit_becomes_a_truncat
 
 async def test_result_is_dead_lettered_if_the_broker_denies_permission_to_publish_it(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    requests = await start_calls(orders, checkout, 3)
     denial = harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
+    orders.app.respond_with(201, b"made")
 
-    for request in requests:
-        request.respond(200, request.id.encode())
-    assert await harness.depth(WORK) == (0, 3), "the broker has not given the reason for its rejection yet"
+    job_id = await checkout.send("orders", headers=CALLBACK)
+    assert await harness.depth(WORK) == (0, 1), "the broker has not given the reason for its rejection yet"
     await asyncio.sleep(1)
 
-    dead_letters = await harness.dead_letters("orders.v1")
-    assert [(dead_letter["id"], dead_letter["body"]) for dead_letter in dead_letters] == [
-        (item.id, item.id) for item in requests
-    ]
-    assert {(dead_letter["reason"], dead_letter["queue"], dead_letter["attempts"]) for dead_letter in dead_letters} == {
-        ("unsendable", "meshq.checkout.results", 1)
-    }
-    assert (await harness.depth(WORK), denial.hits) == ((0, 0), 1)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    fields = [dead_letter[name] for name in ("id", "body", "reason", "queue", "attempts")]
+    assert fields == [job_id, "made", "unsendable", "meshq.checkout.results", 1]
+    assert (await harness.depth(WORK), denial.hits, (await checkout.result(job_id)).status) == ((0, 0), 1, 201)
 
 
 async def test_rejected_call_gets_only_one_dead_letter_even_if_publishing_its_result_is_denied(
@@ -264,7 +213,7 @@ async def test_rejected_call_gets_only_one_dead_letter_even_if_publishing_its_re
     harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
     orders.app.respond_with(400)
 
-    await checkout.send("orders")
+    await checkout.send("orders", headers=CALLBACK)
     await asyncio.sleep(2)
 
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["rejected"]
@@ -288,11 +237,11 @@ async def test_reply_address_of_a_prefer_wait_caller_is_not_used_again_after_a_b
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
-async def test_message_redelivered_while_its_result_is_unconfirmed_is_not_processed_again(
+async def test_message_redelivered_while_a_publish_is_unconfirmed_is_not_processed_again(
     harness: Harness, status: int, exchange: str
 ) -> None:
     orders, checkout = await start(harness)
-    call_id = await checkout.send("orders")
+    call_id = await checkout.send("orders", headers=CALLBACK)
 
     with harness.faults.hold_confirms(orders, exchange=exchange):
         (await orders.app.next_request()).respond(status)
@@ -309,7 +258,7 @@ async def test_call_completed_during_a_broker_outage_is_settled_after_the_reconn
     harness: Harness, status: int
 ) -> None:
     orders, checkout = await start(harness)
-    call_id = await checkout.send("orders")
+    call_id = await checkout.send("orders", headers=CALLBACK)
     request = await orders.app.next_request()
 
     with harness.faults.outage("broker", orders):
@@ -321,7 +270,7 @@ async def test_call_completed_during_a_broker_outage_is_settled_after_the_reconn
 
 async def test_retry_is_published_even_if_another_instance_took_the_redelivery(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    await checkout.send("orders")
+    await checkout.send("orders", headers=CALLBACK)
     request = await orders.app.next_request()
     other = await harness.start("orders")
     for pod in (orders, other):

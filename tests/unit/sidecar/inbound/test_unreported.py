@@ -293,14 +293,27 @@ async def test_sweep_skips_a_queue_that_it_cannot_read_completely(
     assert read_queues.count(topology.dead_letter_queue("ocr.v1")) == read_count
 
 
-async def test_submission_after_a_reported_failure_runs_although_the_confirm_is_late(harness: Harness) -> None:
+async def test_callback_for_the_brokers_dead_letter_waits_until_the_failure_is_recorded(harness: Harness) -> None:
     ocr, front = await start(harness)
     await ocr.terminate()
-    job_id = await front.send("ocr", headers={"Idempotency-Key": "7"})
+    job_id = await front.send("ocr", headers=CALLBACK)
     await exceed_delivery_limit(harness)
     with harness.faults.hold_confirms(exchange=topology.REPLIES_EXCHANGE):
         await start_healthy_instance(harness)
-        assert (await front.result(job_id)).headers["Meshq-Request-Status"] == "failed"
-        await front.send("ocr", headers={"Idempotency-Key": "7", "Meshq-Delay": "5s"})
         await asyncio.sleep(2)
-    assert await observe(harness, front, job_id) == ("succeeded", "done", [])
+        assert (await harness.depth("meshq.front.results"), front.app.requests) == ((0, 1), [])
+    assert await observe(harness, front, job_id) == ("failed", "failed", ["delivery-limit"])
+
+
+async def test_submission_after_a_reported_failure_runs_although_the_confirm_is_late(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    await ocr.terminate()
+    headers = CALLBACK | {"Idempotency-Key": "7"}
+    job_id = await front.send("ocr", headers=headers)
+    await exceed_delivery_limit(harness)
+    with harness.faults.hold_confirms(exchange=topology.REPLIES_EXCHANGE):
+        await start_healthy_instance(harness)
+        await harness.until(lambda: front.app.requests)  # the callback waits for the record for only one lease
+        await front.send("ocr", headers=headers | {"Meshq-Delay": "5s"})
+        await asyncio.sleep(2)
+    assert await observe(harness, front, job_id) == ("succeeded", "done", ["delivery-limit", None])

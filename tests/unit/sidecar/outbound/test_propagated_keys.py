@@ -53,6 +53,7 @@ async def test_nested_call_keeps_the_headers_that_the_app_has_set_itself(harness
 
     await orders.call("orders", "POST /call", headers=call)
     await orders.send("orders", "POST /durable", headers=durable | {"meshq-key": "own"})
+    await harness.settle()  # the event could overtake the job
     await orders.publish("paid", headers=event)
     await harness.settle()
 
@@ -77,6 +78,7 @@ async def test_durable_calls_and_events_do_not_inherit_the_deadline_of_the_curre
     assert "meshq-deadline" in received
 
     await orders.send("orders", "POST /durable", headers=received)
+    await harness.settle()  # the events could overtake the job
     for body in (b"1", b"2"):
         await orders.publish("paid", headers=received, body=body)
     await harness.settle()

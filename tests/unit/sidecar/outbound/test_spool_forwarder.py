@@ -64,22 +64,16 @@ def label(publication: Publication) -> str:
     return (message.body or b"").decode() if isinstance(message, Request) else "dead"
 
 
-def has_held_message(hold: InjectedFault) -> bool:
-    """Ignore the results of dead-lettered jobs, which are not the forwarder's messages."""
-    hold.held[:] = [item for item in hold.held if item.publication.kind != "result"]
-    return bool(hold.held)
-
-
 async def unconfirmed(harness: Harness, hold: InjectedFault) -> str:
     """Wait until the forwarder has sent something, and return the labels of all messages without an outcome."""
-    await harness.until(lambda: has_held_message(hold))
+    await harness.until(lambda: hold.held)
     return " ".join(label(item.publication) for item in hold.held)
 
 
 async def complete(harness: Harness, hold: InjectedFault, *outcomes: PublishOutcome) -> None:
     """Give the next publishes these outcomes."""
     for outcome in outcomes:
-        await harness.until(lambda: has_held_message(hold))
+        await harness.until(lambda: hold.held)
         hold.held.pop(0).complete(outcome)
     await harness.settle()
 
@@ -91,7 +85,7 @@ async def spool_status(pod: Pod) -> tuple[int, str]:
 
 
 def forwarded(pod: Pod) -> str:
-    return " ".join(label(item) for item in pod.broker.published if item.kind != "result")
+    return " ".join(label(item) for item in pod.broker.published)
 
 
 async def test_messages_are_forwarded_in_order_and_removed_when_confirmed(harness: Harness, start: Start) -> None:

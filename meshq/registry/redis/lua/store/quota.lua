@@ -1,6 +1,7 @@
 -- Prelude of the scripts that account for storage (QUOTA_SCRIPTS in scripts.py). Their keys share the hash tag {quota}.
 --
--- Results and pinned responses reserve quota. Cached responses borrow the remainder, and are evicted when it shrinks.
+-- Results, for as long as they are guaranteed, and pinned responses reserve quota. Cached responses borrow the
+-- remainder, and are evicted when it shrinks.
 --
 -- Usage is counted in 10-minute buckets by expiry time, and past buckets are subtracted. Data therefore counts for up
 -- to 10 minutes longer than it is stored, and never for less. If a process crashes between reserving and storing, its

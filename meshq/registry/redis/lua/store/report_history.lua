@@ -1,9 +1,10 @@
 -- Records the size of one job history, and removes the entries of the histories that have expired.
--- KEYS: the mesh-wide hash that maps `<service>/<caller>` to `<number of jobs> <expiry time>`.
--- ARGS: the history's name, its number of jobs, its TTL.
--- Returns: the number of jobs in all other histories, divided by the scale that update_jobs.lua applies to its limit.
+-- KEYS: the mesh-wide hash that maps `<service>/<caller>` to `<number of finished jobs> <expiry time>`.
+-- ARGS: the history's name, its number of finished jobs, its TTL.
+-- Returns: the number of finished jobs in all other histories, divided by the scale that job/history.lua applies to its
+--   limit.
 local MAX_HISTORIES = 50000 -- far more pairs of services than one Redis can serve
-local MAX_JOBS = 10^6 -- five times `RetentionLimits.max_jobs`
+local MAX_JOBS = 10^6 -- five times `RetentionLimits.max_finished_jobs`
 return for_each_item(1, 3, function(key_offset, arg_offset)
   local key = KEYS[key_offset + 1]
   local now = now_ms()

@@ -1,0 +1,32 @@
+function apply.acquire(stored, command)
+  local decision = decide_start(stored, command)
+  if decision ~= 'start' then
+    return nil, decision
+  elseif get_memory().fill > START_FILL then
+    return nil, 'full'
+  end
+  local record = stored or create_record(command.created_ms)
+  if stored and is_restart(stored, command) then
+    record = reopen(stored)
+  end
+  local attempt = math.max(command.attempt, record[NEXT_ATTEMPT])
+  if record[CRASHES] > 0 then -- a requeued message does not know of the attempts that they have cost
+    attempt = math.max(attempt, record[ATTEMPT])
+  end
+  if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= command.holder then -- the holder has died
+    record[CRASHES] = record[CRASHES] + 1
+    -- The crash costs an attempt only if no other message can have caused it.
+    attempt = math.max(attempt, record[IS_ALONE] and record[ATTEMPT] + 1 or record[ATTEMPT])
+  end
+  set_holder(record, command)
+  record[STATE] = 'running'
+  record[ATTEMPT] = attempt
+  record[STARTED_MS] = command.acquired_ms
+  record[PROGRESS_PERCENT] = NO_PERCENT
+  record[PROGRESS_MESSAGE] = ''
+  record[DUE_MS] = 0
+  record[REASON] = ''
+  record[RESUBMITTED_MS] = 0
+  return record, 'start'
+end
+

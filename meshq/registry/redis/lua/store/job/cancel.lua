@@ -1,0 +1,9 @@
+function apply.cancel(stored, cancel)
+  local record = stored or new_record()
+  if IS_FINISHED[record[STATE]] then
+    return nil
+  end
+  record[CANCELLED_BY] = cancel.cancelled_by
+  return record
+end
+

@@ -1,0 +1,87 @@
+-- Whether a report must be ignored, because the record has a final outcome or another holder.
+local function is_superseded(stored, report)
+  local is_final = report.state == 'succeeded' or report.state == 'cancelled'
+  local is_leased = stored[LEASE_UNTIL_MS] > now
+  if stored[STATE] == 'succeeded' then
+    return true -- the report is about a duplicate delivery
+  elseif stored[STATE] == 'cancelled' then
+    return not is_final
+  end
+  if report.state == 'cancelled' and stored[LEASE_UNTIL_MS] > 0 and report.submission ~= stored[SUBMISSION] then
+    return true -- a purge has removed the message of a duplicate submission, and the running one remains
+  end
+  if not report.overrides_lease then
+    if stored[STATE] == 'failed' and not is_restart(stored, report) then
+      return true -- the report is late, and the message that it is about may have been dropped already
+    end
+    local is_holder = stored[LEASE_UNTIL_MS] > 0 and stored[HOLDER] == report.holder
+    if not is_holder and (is_leased or report.state == 'queued') then
+      return true -- only its holder may renew a valid lease, or return a job to its queue
+    end
+  end
+  if is_final or report.instance == stored[INSTANCE] then
+    return false
+  end
+  -- The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
+  local is_earlier = report.acquired_ms < stored[ACQUIRED_MS]
+  if report.acquired_ms == stored[ACQUIRED_MS] then
+    is_earlier = report.lease_until_ms == 0 -- in a tie, the instance that has given up the lease counts as previous
+  end
+  return is_earlier and (is_leased or stored[STATE] == 'failed')
+end
+
+-- A duplicate of a success. Its caller expects the result to last for the whole retention time, like the original's.
+local function renew_result(stored, report, job)
+  if has_result(job) then
+    extend_result(stored, report, job)
+  else
+    set_result(stored, report, job)
+  end
+  return stored
+end
+
+function apply.report(stored, report, job)
+  if stored and stored[STATE] == 'succeeded' and report.state == 'succeeded' then
+    return renew_result(stored, report, job)
+  end
+  if stored and is_superseded(stored, report) then
+    return nil
+  end
+  local record = stored or create_record(report.created_ms)
+  set_holder(record, report)
+  record[STATE] = report.state
+  record[DUE_MS] = report.due_ms
+  record[REASON] = report.reason
+  record[HAS_CHILDREN] = record[HAS_CHILDREN] or report.has_children
+  record[STATUS] = report.status or record[STATUS]
+  record[CAUSE] = report.cause or record[CAUSE]
+  record[FINISHED_MS] = report.finished_ms or record[FINISHED_MS]
+  record[NEXT_ATTEMPT] = report.next_attempt or record[NEXT_ATTEMPT]
+  record[DEFERRALS] = report.deferrals or record[DEFERRALS]
+  if report.attempt then
+    record[ATTEMPT] = report.attempt
+    record[STARTED_MS] = report.acquired_ms
+    record[PROGRESS_PERCENT] = report.progress_percent
+    record[PROGRESS_MESSAGE] = report.progress_message
+  end
+  -- The job can be submitted again between its failure and this report, and that message will restart it.
+  -- A cancellation must also cover a slightly earlier submission, whose `acquire` would restart the job.
+  local tolerance_ms = record[CANCELLED_BY] ~= '' and record[RESUBMITTED_MS] > 0 and CLOCK_TOLERANCE_MS or 0
+  local is_resubmitted_since_end = 0 < record[FINISHED_MS]
+    and record[FINISHED_MS] <= record[RESUBMITTED_MS] + tolerance_ms
+  if report.state == 'failed' and is_resubmitted_since_end then
+    local reopened = reopen(record)
+    reopened[CANCELLED_BY] = record[CANCELLED_BY]
+    return reopened
+  end
+  if IS_FINISHED[report.state] then
+    record[CANCELLED_BY] = ''
+    record[HOLDER] = ''
+    record[IS_ALONE] = false
+  end
+  if report.state == 'succeeded' or report.state == 'failed' then
+    set_result(record, report, job)
+  end
+  return record
+end
+

@@ -1,0 +1,46 @@
+-- A job's result, which is under its record's key with RESULT_SUFFIX, and never outlives the record.
+--
+-- It is guaranteed until RESULT_UNTIL_MS. With the default retention, it then stays for as long as the history lists its
+-- job (see `evict` in history.lua), up to `limits.max_result_ttl_ms`.
+
+local function has_result(job)
+  return redis.call('EXISTS', job.key .. RESULT_SUFFIX) == 1
+end
+
+local function get_guaranteed_ms(command, job)
+  return command.result_ttl_ms > 0 and command.result_ttl_ms or job.limits.result_ttl_ms
+end
+
+-- A history shrinks only as a `noeviction` server fills up. Any other server must be spared when the result is written.
+local function may_exceed_guarantee()
+  local server = get_memory()
+  return server.fill > 0 or (server.is_known and server.used_bytes < HISTORY_FILL * server.scale * DEFAULT_MAXMEMORY)
+end
+
+local function set_result(record, report, job)
+  local ttl_ms = get_guaranteed_ms(report, job)
+  record[RESULT_UNTIL_MS] = now + ttl_ms
+  if not report.result then
+    redis.call('DEL', job.key .. RESULT_SUFFIX) -- that of an earlier failure
+    return
+  end
+  if report.result_ttl_ms == 0 and may_exceed_guarantee() then
+    ttl_ms = math.max(ttl_ms, job.limits.max_result_ttl_ms)
+  end
+  redis.call('SET', job.key .. RESULT_SUFFIX, report.result, 'PX', format_int(ttl_ms))
+end
+
+local function extend_result(record, command, job)
+  local ttl_ms = get_guaranteed_ms(command, job)
+  record[RESULT_UNTIL_MS] = math.max(record[RESULT_UNTIL_MS], now + ttl_ms)
+  redis.call('PEXPIRE', job.key .. RESULT_SUFFIX, format_int(ttl_ms), 'GT')
+end
+
+function apply.keep(stored, keep, job)
+  if not stored or stored[RESULT_UNTIL_MS] == 0 or not has_result(job) then
+    return nil
+  end
+  extend_result(stored, keep, job)
+  return stored
+end
+

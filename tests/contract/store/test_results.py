@@ -1,0 +1,130 @@
+"""Contract tests for the results of jobs in `interfaces.Store`, on every implementation."""
+
+import asyncio
+import random
+
+import pytest
+
+from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, RetentionLimits
+from meshq.core.job_updates import Accept, Keep, Report
+from meshq.core.jobs import JobState
+from meshq.core.protocol.job_ids import make_nonce
+from meshq.interfaces import Store
+from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend, finish_job, read_job
+
+SHORT_TTL_MS = round(SHORT_TTL_SECONDS * 1000)
+SUCCEEDED = JobState.SUCCEEDED
+
+
+async def fail_job(store: Store, result: bytes | None) -> None:
+    await store.update_jobs("orders", "shop", {"r": Report(state=JobState.FAILED, overrides_lease=True, result=result)})
+
+
+async def test_result_is_stored_with_the_final_state_whenever_the_acceptance_arrives(stores: StoreBackend) -> None:
+    worker, caller = await stores.connect(), await stores.connect()
+    await caller.update_jobs("orders", "shop", {"early": Accept()})
+    assert await read_job(caller, "early") == (JobState.QUEUED, None)
+
+    for job_id in ("early", "late"):
+        await finish_job(worker, job_id, b"\x00\xffresult")
+    await caller.update_jobs("orders", "shop", {"late": Accept()})
+
+    assert await read_job(caller, "early") == await read_job(caller, "late") == (SUCCEEDED, b"\x00\xffresult")
+    assert await caller.get_result("orders", "other", "early") == (None, None)
+
+
+async def test_failure_is_replaced_by_any_later_outcome_but_a_success_is_final(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await fail_job(store, b"first")
+    await fail_job(store, result=None)
+    assert await read_job(store, "r") == (JobState.FAILED, None)
+
+    await finish_job(store, "r", b"done")
+    await fail_job(store, b"late")
+    await finish_job(store, "r", b"duplicate")
+    assert await read_job(store, "r") == (SUCCEEDED, b"done")
+
+
+async def test_replay_deletes_the_failure(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await fail_job(store, b"failure")
+    await store.update_jobs("orders", "shop", {"r": Accept(replays=1)})
+    assert await read_job(store, "r") == (JobState.QUEUED, None)
+
+
+async def test_new_submission_reopens_a_success_only_after_its_result_has_expired(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS)
+    store = await stores.connect()
+    await finish_job(store, "expired", b"old", ttl_ms=SHORT_TTL_MS)
+    await finish_job(store, "kept", b"old")
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+    assert await read_job(store, "expired") == (SUCCEEDED, None)
+
+    record = await store.get_job("orders", "shop", "kept")
+    assert record is not None
+    submission = Accept(created_ms=record.result_until_ms, submission="second")
+    await store.update_jobs("orders", "shop", {"expired": submission, "kept": submission})
+
+    assert [await read_job(store, job_id) for job_id in ("expired", "kept")] == [
+        (JobState.QUEUED, None),
+        (SUCCEEDED, b"old"),
+    ]
+
+
+async def test_default_retention_ends_at_its_maximum(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS / 2, max_result_ttl=SHORT_TTL_SECONDS)
+    store = await stores.connect()
+    await finish_job(store, "r", b"result")
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+    assert await read_job(store, "r") == (SUCCEEDED, None)
+
+
+async def test_evicted_job_keeps_its_record_and_result_only_while_they_are_guaranteed(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(
+        result_ttl=SHORT_TTL_SECONDS, max_finished_jobs=0, min_finished_jobs=3, evicted_job_ttl=SHORT_TTL_SECONDS
+    )
+    store = await stores.connect()
+    await finish_job(store, "a-default", b"result")
+    await finish_job(store, "b-explicit", b"result", ttl_ms=600_000)
+    await finish_job(store, "c-awaited", b"result")
+    await store.update_jobs("orders", "shop", {"c-awaited": Keep(result_ttl_ms=600_000)})
+    for number in range(3):
+        await finish_job(store, f"listed-{number}", b"result")
+
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+
+    assert await store.get_result("orders", "shop", "a-default") == (None, None)
+    for job_id in ("b-explicit", "c-awaited", "listed-0"):
+        assert await read_job(store, job_id) == (SUCCEEDED, b"result")
+
+
+async def test_nearly_idle_instances_reserve_no_quota_ahead(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(max_bytes=20_000)
+    for _ in range(10):
+        assert await (await stores.connect()).reserve_result("orders", "shop", size=500, ttl_ms=0)
+
+
+async def test_job_is_found_by_its_id_alone(stores: StoreBackend) -> None:
+    job_id = make_nonce("proof", "shop", "orders")
+    await (await stores.connect()).update_jobs("mail", "shop", {job_id: Accept()})  # a forgery
+    await (await stores.connect()).update_jobs("orders", "shop", {job_id: Accept()})
+    store = await stores.connect()
+
+    job = await store.find_job(job_id)
+
+    assert (job and job.service, await store.find_callee("shop", job_id)) == ("orders", "orders")
+    assert (await store.find_job("0" * 32), await store.find_callee("other", job_id)) == (None, "")
+
+
+@pytest.mark.long
+async def test_result_of_maximum_size_is_stored(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    largest = random.Random(1).randbytes(MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES)
+    await finish_job(store, "r", largest)
+    assert await read_job(store, "r") == (SUCCEEDED, largest)
+
+
+async def test_large_result_is_returned_to_all_concurrent_readers(stores: StoreBackend) -> None:
+    store, result = await stores.connect(), bytes(5 * 2**20)
+    await finish_job(store, "r", result)
+    assert await asyncio.gather(*(read_job(store, "r") for _ in range(4))) == [(SUCCEEDED, result)] * 4
