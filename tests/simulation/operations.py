@@ -165,7 +165,7 @@ async def drain(cluster: Cluster, rng: Random) -> None:
         member = rng.choice(workers)
         with cluster.record_period("drain", member.replica):
             response = await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain", refusals={404})
-            is_stopping = member.replica.stopping_at <= cluster.history.now
+            is_stopping = min(member.replica.stopping_at, member.replica.gone_at) <= cluster.history.now
             assert response.status != 404 or is_stopping or cluster.history.had(REDIS_FAULTS), response
             if response.status < 300:
                 with cluster.record_period("confirmed-drain", member.replica):
