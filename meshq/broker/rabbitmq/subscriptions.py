@@ -164,13 +164,9 @@ class ConsumerManager:
                 consumer.on_queue_deleted()
 
     async def wait_stopped(self) -> None:
-        """Wait until the broker has processed all cancellations, after which the connection may close."""
-        stopping_consumers = [
-            subscription.consumer
-            for subscription in self._subscriptions
-            if subscription.is_unsubscribed and subscription.consumer is not None
-        ]
-        await asyncio.gather(*(consumer.wait_stopped() for consumer in stopping_consumers))
+        """Wait until the broker has all cancellations and acknowledgements, after which the connection may close."""
+        consumers = [subscription.consumer for subscription in self._subscriptions if subscription.consumer is not None]
+        await asyncio.gather(*(consumer.wait_stopped() for consumer in consumers))
 
     def on_connection_lost(self, connection: FastConnection) -> None:
         """Discard the consumers of the lost connection."""
