@@ -23,7 +23,15 @@ from meshq.control.errors import UnavailableError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
 from meshq.core.delivery.blob_keys import BlobKey, BlobKind
-from meshq.core.jobs import CANCELLED_BY_PURGE, UNFINISHED_STATES, JobQuery, JobRecord, JobState, describe_gaps
+from meshq.core.job_updates import Report
+from meshq.core.jobs import (
+    CANCELLED_BY_PURGE,
+    UNFINISHED_STATES,
+    JobQuery,
+    JobRecord,
+    JobState,
+    describe_gaps,
+)
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode
@@ -44,7 +52,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.durable.body_store import BodyStore
-from meshq.messaging.jobs import cancel_jobs, iter_job_pages, record_purged
+from meshq.messaging.jobs import cancel_jobs, iter_job_pages, record_purged, update_jobs
 from meshq.messaging.publisher import Publisher, RetryWindow
 
 logger = logging.getLogger(__name__)
@@ -202,7 +210,11 @@ class Purge:
         async for page in iter_job_pages(self.store, query, self.started_ms):
             self._check_deadline(deadline)
             jobs = [job for job in page.jobs if self._should_cancel(job.record, majors)]
-            await cancel_jobs(self.store, jobs, CANCELLED_BY_PURGE)
+            # A cancellation is kept until its message is delivered, so that of a lost job would occupy Redis for weeks.
+            lost_jobs = [job for job in jobs if job.record.state == JobState.UNKNOWN]
+            waiting_jobs = [job for job in jobs if job.record.state != JobState.UNKNOWN]
+            await update_jobs(self.store, lost_jobs, Report(state=JobState.CANCELLED, overrides_lease=True))
+            await cancel_jobs(self.store, waiting_jobs, CANCELLED_BY_PURGE)
             self._other_job_count += len(jobs)
             self._gap_notices = describe_gaps(page.gaps)  # the last page has those of the whole history
 

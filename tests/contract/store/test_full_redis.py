@@ -62,16 +62,16 @@ async def test_huge_backlog_leaves_room_for_other_backlogs_and_for_its_own_start
     await apply_to_all(store, "huge", 1, Accept())
     await fill_to(stores, 0.65)  # the default backlog scales to about 5,000 jobs
 
-    await apply_to_all(store, "huge", 15_000, Accept())
+    await apply_to_all(store, "huge", 25_000, Accept())
     await apply_to_all(store, "normal", 4000, Accept())
-    for service in ("later", "even later", "last"):
+    for service in ("later", "even later", "still later", "last"):
         await apply_to_all(store, service, 4000, Accept())
 
-    assert 5000 <= await count_waiting(store, "huge") < 15_000
+    assert 5000 <= await count_waiting(store, "huge") < 25_000
     assert await count_waiting(store, "normal") == 4000
     for service in ("huge", "last"):
         assert service in [missed.service for missed in await store.trim_histories()]
-    assert await store.update_jobs("huge", "shop", {"j14999": ACQUIRE}) == {}
+    assert await store.update_jobs("huge", "shop", {"j24999": ACQUIRE}) == {}
 
 
 async def test_purge_stores_nothing_for_jobs_without_a_record(stores: RedisStoreBackend) -> None:
@@ -138,3 +138,17 @@ async def test_guaranteed_share_of_the_quota_ends_before_redis_is_full(stores: R
     ]
     await fill_to(stores, 0.85)
     assert not await store.reserve_result("orders", "b", size=1000, ttl_ms=0)
+
+
+async def test_history_with_many_results_cannot_fill_redis_until_no_job_starts(stores: RedisStoreBackend) -> None:
+    store = await stores.connect()
+    await fill_to(stores, 0.75)
+    assert await store.reserve_result("orders", "busy", size=2**20, ttl_ms=0)
+
+    for fraction, grants in ((0.86, [True, False, True]), (0.89, [True, False, False])):
+        await fill_to(stores, fraction)
+        store = await stores.connect()  # without credit
+        quiet = await store.reserve_result("orders", "quiet", size=1000, ttl_ms=0)
+        whole = await store.reserve_result("orders", "busy", size=1000, ttl_ms=0)
+        reference = await store.reserve_result("orders", "busy", size=1000, ttl_ms=0, is_reference=True)
+        assert [quiet, whole, reference] == grants

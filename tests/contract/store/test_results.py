@@ -45,6 +45,13 @@ async def test_failure_is_replaced_by_any_later_outcome_but_a_success_is_final(s
     assert await read_job(store, "r") == (SUCCEEDED, b"done")
 
 
+async def test_purge_of_a_leftover_copy_keeps_the_failure(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await fail_job(store, b"failure")
+    await store.update_jobs("orders", "shop", {"r": Report(state=JobState.CANCELLED, overrides_lease=True)})
+    assert await read_job(store, "r") == (JobState.FAILED, b"failure")
+
+
 async def test_replay_deletes_the_failure(stores: StoreBackend) -> None:
     store = await stores.connect()
     await fail_job(store, b"failure")
@@ -88,12 +95,14 @@ async def test_evicted_job_keeps_its_record_and_result_only_while_they_are_guara
     await finish_job(store, "b-explicit", b"result", ttl_ms=600_000)
     await finish_job(store, "c-awaited", b"result")
     await store.update_jobs("orders", "shop", {"c-awaited": Keep(result_ttl_ms=600_000)})
+    await store.update_jobs("orders", "shop", {"d-status": Report(state=SUCCEEDED, result_ttl_ms=600_000)})
     for number in range(3):
         await finish_job(store, f"listed-{number}", b"result")
 
     await stores.advance(2 * SHORT_TTL_SECONDS)
 
     assert await store.get_result("orders", "shop", "a-default") == (None, None)
+    assert await read_job(store, "d-status") == (SUCCEEDED, None)
     for job_id in ("b-explicit", "c-awaited", "listed-0"):
         assert await read_job(store, job_id) == (SUCCEEDED, b"result")
 

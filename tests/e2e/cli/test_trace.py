@@ -121,7 +121,9 @@ def check_spans(mesh: TracedDevMesh) -> None:
     http_request(
         shop, "POST", "/v1/call/orders/missing", "x", traceparent=f"00-{3:032x}-{parent_span_id}-01", **durable_headers
     )
-    by_name = wait_for_spans(3, "send orders", "handle orders.v2", "dead orders.v2", "result shop.v1", "handle shop.v1")
+    by_name = wait_for_spans(
+        3, "send orders", "handle orders.v2", "dead orders.v2", "result orders.v2", "handle shop.v1"
+    )
     sent = by_name.pop("send orders")
     assert (sent.kind, sent.parent_id, {span.parent_id for span in by_name.values()}) == (
         "producer",

@@ -59,7 +59,7 @@ async def test_full_redis_starts_no_job_but_stores_the_result_of_a_running_one(h
 
 
 async def test_full_redis_shortens_only_the_default_retention_of_idle_services(harness: Harness) -> None:
-    harness.retention = RetentionLimits(result_ttl=20)
+    harness.retention = RetentionLimits(result_ttl=20, evicted_job_ttl=10)
     orders = await harness.start("orders")
     orders.app.respond_with(200)
     shop, mail = await harness.start_client("shop"), await harness.start_client("mail", MESHQ_RESULT_TTL="1h")

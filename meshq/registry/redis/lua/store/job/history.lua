@@ -120,9 +120,11 @@ local function evict(history, cursor)
   if not record or record[CANCELLED_BY] ~= '' or record[CREATED_MS] ~= tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
     return
   end
-  local ttl_ms = get_remaining_ms(record[FINISHED_MS] + limits.evicted_ttl_ms, limits.evicted_ttl_ms)
+  local settled_ms = math.max(record[FINISHED_MS], record[ACQUIRED_MS])
+  local ttl_ms = get_remaining_ms(settled_ms + limits.evicted_ttl_ms, limits.evicted_ttl_ms)
   local result_ttl_ms = get_remaining_ms(record[RESULT_UNTIL_MS], limits.finished_ttl_ms)
-  if redis.call('PEXPIRE', key .. RESULT_SUFFIX, format_int(result_ttl_ms)) == 1 then
+  local has_result = redis.call('PEXPIRE', key .. RESULT_SUFFIX, format_int(result_ttl_ms)) == 1
+  if has_result or uses_less_than(SHRINK_FILL) then -- a status without a result has no quota
     ttl_ms = math.max(ttl_ms, result_ttl_ms)
   end
   redis.call('PEXPIRE', key, format_int(ttl_ms))

@@ -25,6 +25,13 @@ local function decode_record(value)
   return record
 end
 
+-- Whether Redis is known to use less than this fraction of maxmemory, or of the default. Unlike `fill`, that also has a
+-- meaning on a server that does not fill up.
+local function uses_less_than(fraction)
+  local server = get_memory()
+  return server.is_known and server.used_bytes < fraction * server.scale * DEFAULT_MAXMEMORY
+end
+
 local function create_record(created_ms)
   local record = new_record()
   record[CREATED_MS] = created_ms

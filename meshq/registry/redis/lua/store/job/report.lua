@@ -7,6 +7,9 @@ local function is_superseded(stored, report)
   elseif stored[STATE] == 'cancelled' then
     return not is_final
   end
+  if report.state == 'cancelled' and stored[STATE] == 'failed' and not is_restart(stored, report) then
+    return true -- a purge has removed a leftover copy of the message
+  end
   if report.state == 'cancelled' and stored[LEASE_UNTIL_MS] > 0 and report.submission ~= stored[SUBMISSION] then
     return true -- a purge has removed the message of a duplicate submission, and the running one remains
   end
@@ -81,6 +84,8 @@ function apply.report(stored, report, job)
   end
   if report.state == 'succeeded' or report.state == 'failed' then
     set_result(record, report, job)
+  elseif report.state == 'cancelled' then
+    record[ACQUIRED_MS] = now -- the cancellation may be old, but its message is only now being acknowledged (see `evict`)
   end
   return record
 end

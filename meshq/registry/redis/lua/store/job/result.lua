@@ -13,8 +13,7 @@ end
 
 -- A history shrinks only as a `noeviction` server fills up. Any other server must be spared when the result is written.
 local function may_exceed_guarantee()
-  local server = get_memory()
-  return server.fill > 0 or (server.is_known and server.used_bytes < HISTORY_FILL * server.scale * DEFAULT_MAXMEMORY)
+  return get_memory().fill > 0 or uses_less_than(HISTORY_FILL)
 end
 
 local function set_result(record, report, job)
@@ -37,7 +36,7 @@ local function extend_result(record, command, job)
 end
 
 function apply.keep(stored, keep, job)
-  if not stored or stored[RESULT_UNTIL_MS] == 0 or not has_result(job) then
+  if not stored or (stored[RESULT_UNTIL_MS] <= now and not has_result(job)) then
     return nil
   end
   extend_result(stored, keep, job)
