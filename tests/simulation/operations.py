@@ -7,7 +7,7 @@ from datetime import datetime
 from random import Random
 from typing import Any
 
-from tests.simulation.analysis import REDIS_FAULTS
+from tests.simulation.analysis import REDIS_FAILOVERS, REDIS_FAULTS
 from tests.simulation.cluster import Cluster
 from tests.simulation.history import DEAD_LETTER_KINDS, DeadLetter, Inspection, Message, Purge
 from tests.support.harness import Response
@@ -165,8 +165,11 @@ async def drain(cluster: Cluster, rng: Random) -> None:
         member = rng.choice(workers)
         with cluster.record_period("drain", member.replica):
             response = await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain", refusals={404})
-            is_stopping = min(member.replica.stopping_at, member.replica.gone_at) <= cluster.history.now
-            assert response.status != 404 or is_stopping or cluster.history.had(REDIS_FAULTS), response
+            is_stopping = member.replica.stopping_at <= cluster.history.now
+            may_be_unregistered = cluster.history.had(REDIS_FAILOVERS, since=member.replica.created_at)
+            assert response.status != 404 or is_stopping or may_be_unregistered or cluster.history.had(REDIS_FAULTS), (
+                response
+            )
             if response.status < 300:
                 with cluster.record_period("confirmed-drain", member.replica):
                     await asyncio.sleep(draw_duration(rng))
