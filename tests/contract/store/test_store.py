@@ -88,17 +88,21 @@ async def test_expired_idempotency_lease_can_be_taken_by_next_owner(stores: Stor
     assert await acquire(store, "c") == done_lookup(b"in time")
 
 
-async def test_lease_takeover_succeeds_only_if_lease_was_not_renewed(stores: StoreBackend) -> None:
+async def test_lease_is_taken_over_once_its_waiters_together_have_seen_no_renewal(stores: StoreBackend) -> None:
     store = await stores.connect()
+
+    async def poll(waiter: str) -> KeyLookup:
+        return await store.acquire_key(KEY, waiter, LONG_TTL_SECONDS, stale_seconds=SHORT_TTL_SECONDS / 2)
+
     assert await acquire(store, "a") == NEW
-    observed = (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms
-    assert observed == (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS)).expires_at_ms > 0
-    await stores.advance(0.01)
+    await stores.advance(SHORT_TTL_SECONDS)
+    first = await poll("b")
+    assert first.state is KeyState.RUNNING, "time without a waiter does not count"
+    await stores.advance(SHORT_TTL_SECONDS)
     assert await acquire(store, "a") == NEW, "renewed"
-    later = await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, observed)
-    assert later == RUNNING._replace(expires_at_ms=later.expires_at_ms)
-    assert later.expires_at_ms > observed
-    assert await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, later.expires_at_ms) == NEW
+    assert (await poll("b")).expires_at_ms > first.expires_at_ms > 0
+    await stores.advance(SHORT_TTL_SECONDS)
+    assert await poll("c") == NEW
     await complete(store, "a", b"not lost, but late")
     assert await acquire(store, "a") == RUNNING
 
