@@ -10,6 +10,7 @@ import pytest
 from meshq.registry.embedded.functions import FunctionLibrary
 from meshq.registry.redis.scripts import build_library
 from meshq_sidecar.inbound.admission.controller import Admission, Slot
+from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from tests.simulation import invariants
 from tests.simulation.invariants import Check
@@ -57,6 +58,13 @@ def _keep_slot_after_400(admission: Admission, slot: Slot, release: Any = Admiss
     release(admission, slot)
 
 
+async def _skip_outcome_after_400(
+    tracker: JobTracker, message: Message, result: Any, record: Any = JobTracker.record_outcome
+) -> None:
+    if getattr(result, "status", None) != 400:
+        await record(tracker, message, result)
+
+
 PLANTED_BUGS = {
     "retry is not published": PlantedBug(
         invariants.nothing_is_lost,
@@ -91,8 +99,8 @@ PLANTED_BUGS = {
     "failure is not reported": PlantedBug(
         invariants.job_reaches_final_state,
         Scenario.parse(seed=0, options="jobs,reject"),
-        f"{INBOUND}.settlement.Settlement.send_failure",
-        _skip,
+        f"{INBOUND}.layers.jobs.JobTracker.record_outcome",
+        _skip_outcome_after_400,
     ),
     "failover loses acknowledged results": PlantedBug(
         invariants.job_reaches_final_state,
@@ -211,8 +219,8 @@ PLANTED_BUGS = {
     "job ignores another holder's lease": _plant_in_lua(
         invariants.job_runs_once,
         Scenario.parse(seed=1, options="jobs,slow,broker-outage,nack"),
-        correct="is_over or is_running or",
-        wrong="is_over or",
+        correct="stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= command.holder",
+        wrong="false",
     ),
     "permits are off by one": _plant_in_lua(
         invariants.tenant_concurrency_holds,

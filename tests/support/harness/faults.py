@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
@@ -283,13 +282,15 @@ class FaultInjector:
 
     def fill_redis(self, fraction: float) -> InjectedFault:
         """Make Redis report that this fraction of a `maxmemory` of 512 MiB is in use. It still accepts every write."""
-        keyspace = self._harness.redis.keyspace
-        fault = self._add("full redis", None)
-        fault.on_end.append(partial(setattr, keyspace, "memory_info", keyspace.memory_info))
-        max_bytes = 512 * 2**20
-        fields = (f"maxmemory:{max_bytes}", f"used_memory:{round(fraction * max_bytes)}", "maxmemory_policy:noeviction")
-        keyspace.memory_info = "\r\n".join(fields)
+        fault = self._add("full redis", None, value=fraction, on_end=[self._report_redis_memory])
+        self._report_redis_memory()
         return fault
+
+    def _report_redis_memory(self) -> None:
+        fraction = max([fault.value for fault in self._faults["full redis"] if fault.remaining], default=0)
+        max_bytes = 512 * 2**20 if fraction else 0
+        fields = (f"maxmemory:{max_bytes}", f"used_memory:{round(fraction * max_bytes)}", "maxmemory_policy:noeviction")
+        self._harness.redis.keyspace.memory_info = "\r\n".join(fields)
 
     def lose_store_data(self) -> None:
         """Empty the store, like a Redis without persistence that restarts."""
