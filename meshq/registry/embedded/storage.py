@@ -24,7 +24,7 @@ _VOLATILE_KEYS = re.compile(
 All instances end with this process, so after a restart these keys would only make work wait for dead ones. Streams are
 not saved either, because they only notify those instances.
 """
-_KEY_LEASE = re.compile(rb"\w+ \S+ \d{13}")
+_KEY_LEASE = re.compile(rb"\w+ \S+ \d{13} \d+ \d+")
 """The value of an idempotency key whose request is in flight at such an instance (lua/store/common.lua)."""
 _SERVICE_INFO_SUFFIX = b"}:info"
 _CURRENT_VERSION_FIELD = b"current"
