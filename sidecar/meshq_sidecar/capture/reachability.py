@@ -4,7 +4,7 @@ A call through the mesh is invisible to a network plugin's own policies and to s
 closes a direct connection to the Service, and a call starts only if this test has succeeded.
 
 A connection also fails if a pod is lost, restarting or scaled to zero, which is when the mesh is most useful. A failure
-therefore counts only while all of the Service's Ready pods are healthy. Otherwise the last result stands.
+therefore denies calls only while all of the Service's Ready pods are known to be healthy. Otherwise they wait for a success.
 """
 
 import asyncio
@@ -50,12 +50,12 @@ class Reachability:
 
     def check(self, endpoint: Endpoint) -> bool:
         """Return whether a call may start, and begin a test if one is due."""
-        age = self._clock.monotonic() - self._connected_at.get(endpoint, -math.inf)
+        age = self._get_age(endpoint)
         if age < RETEST_SECONDS or not self._get_destination(endpoint).needs_test:
             return True
         if endpoint not in self._tests:
             self._tests[endpoint] = self._tasks.start(self._test(endpoint), "test a destination")
-        return age < 2 * RETEST_SECONDS or (endpoint in self._connected_at and not self._is_healthy(endpoint))
+        return age < 2 * RETEST_SECONDS
 
     async def wait_for_test(self, endpoint: Endpoint, timeout: float) -> None:
         """Give a test that is due the time for its next connection, so that a call can still take the fast path."""
@@ -63,12 +63,16 @@ class Reachability:
             await asyncio.wait([self._tests[endpoint]], timeout=min(timeout, 2 * TRY_SECONDS))
 
     def lacks_success(self, endpoint: Endpoint) -> bool:
-        """Return whether the Service has Ready pods, but its calls still await their first successful test."""
+        """Return whether the Service has Ready pods, but its calls are waiting for a successful test."""
         destination = self._get_destination(endpoint)
-        return destination.needs_test and bool(destination.port.ready) and endpoint not in self._connected_at
+        return destination.needs_test and bool(destination.port.ready) and self._get_age(endpoint) >= 2 * RETEST_SECONDS
 
     def is_refused(self, endpoint: Endpoint) -> bool:
         return endpoint in self._refused and self._get_destination(endpoint).needs_test and self._is_healthy(endpoint)
+
+    def _get_age(self, endpoint: Endpoint) -> float:
+        """Return the seconds since the last successful test."""
+        return self._clock.monotonic() - self._connected_at.get(endpoint, -math.inf)
 
     def _is_healthy(self, endpoint: Endpoint) -> bool:
         return are_ready_pods_healthy(self._snapshots.snapshot, self._get_destination(endpoint).port)

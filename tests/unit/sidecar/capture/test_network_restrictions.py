@@ -137,7 +137,10 @@ async def test_only_a_closed_port_or_an_opt_in_skips_the_test(
 
 
 async def test_lost_pod_does_not_look_like_a_refusal(harness: Harness, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(membership, "detect_own_address", AsyncMock(return_value="10.244.1.7"))
     shop, _ = await start_shop(harness, monkeypatch)
+    await shop.set_table(replace(ORDERS, pod_ports=(("http", 9898),)))
+    shop.reachable_pods.add(("10.244.1.7", 9898))
     lost = await shop.start()
     await shop.call()
     await asyncio.sleep(RETEST_SECONDS)
@@ -147,6 +150,19 @@ async def test_lost_pod_does_not_look_like_a_refusal(harness: Harness, monkeypat
     for _ in range(5):
         assert (await shop.call()).status == 200
         await asyncio.sleep(TEST_SECONDS / 2)
+
+
+async def test_new_restriction_applies_while_the_registry_is_down(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.call()
+    with harness.faults.outage("registry"):
+        shop.passes_test = False
+        await asyncio.sleep(2 * RETEST_SECONDS)
+
+        assert b"no test connection" in (await shop.call(headers={"Meshq-Timeout": "2s"})).body
+        assert len(orders.app.requests) == 1
+        shop.passes_test = True
+        assert (await shop.call()).status == 200
 
 
 async def test_first_call_starts_if_only_a_pod_address_is_reachable(harness: Harness, monkeypatch: Patch) -> None:
