@@ -15,6 +15,9 @@ from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_p
 from meshq.messaging.calls.balancer import Assignment, Target
 from meshq.messaging.calls.pending import PendingCall
 
+STALLED_QUEUE_SECONDS = 1.0
+"""After this long, a queued call also asks for spare room. The broker may have assigned it to a node that lags behind."""
+
 _get_sequence = attrgetter("sequence")
 
 
@@ -110,11 +113,11 @@ class WaitingLine:
         return calls[0] if timeout is None or _is_patient(calls[0], timeout, now) else calls[-1]
 
     def wants_room(self, now: float) -> bool:
-        """Return whether the line has calls that the queue will not bring to an instance in their turn."""
+        """Return whether the line has calls that the queue may not bring to an instance in their turn."""
         if not self.calls:
             return False
         if self.may_send_directly:
-            return bool(self.overflow) or self.is_urgent
+            return bool(self.overflow) or self.is_urgent or now >= self.calls[0].started_at + STALLED_QUEUE_SECONDS
         return not self.queued_count and self.has_only_late_calls(now)
 
     def wants_turn(self, now: float) -> bool:

@@ -364,3 +364,21 @@ async def test_permission_to_reply_does_not_allow_calls(harness: Harness) -> Non
     )
     await harness.settle()
     assert (orders.app.requests, await orders.metric("meshq_forged_calls_total")) == ([], 1)
+
+
+async def test_queued_call_bypasses_a_broker_node_that_does_not_deliver_it(harness: Harness) -> None:
+    """A node that has just rejoined is assigned messages before it can deliver them."""
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    checkout = await harness.start_client("checkout")
+    checkout.call("orders")
+    first = await orders.app.next_request()
+    orders.app.respond_with(201)
+
+    with harness.faults.hold_deliveries(orders, queue="meshq.orders.v1.call"):
+        call = checkout.call("orders", "POST /", headers={"Meshq-Timeout": "3s"})
+        await asyncio.sleep(0.5)
+        first.respond()
+        assert (await call).status == 201
+    await asyncio.sleep(1)
+
+    assert len(orders.app.requests) == 2
