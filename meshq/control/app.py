@@ -204,7 +204,7 @@ class ControlServer:
         if self._runs_schedules:
             self._mesh.start_scheduler()
         self._mesh.start_sweeping()
-        self._mesh.start_trimming_jobs()
+        self._mesh.start_maintaining_jobs()
         if self._records_history:
             self._api.overview.start()
         return port

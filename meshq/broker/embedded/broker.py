@@ -303,7 +303,7 @@ def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
     assert isinstance(delivery, EmbeddedDelivery)
     delivery.ack()
     delivery.is_auto_acked = True
-    handler.on_reply(delivery.message_id, delivery)
+    handler.on_reply(delivery)
 
 
 MAX_MEMORY_STREAM_BYTES = 16 * 1024 * 1024

@@ -164,6 +164,7 @@ class EmbeddedDelivery:
         self.delivery_count = message.delivery_count
         self.redelivered = message.delivery_count > 0
         self.message_id = publication.message_id
+        self.correlation_id = publication.message_id if publication.kind == "reply" else ""
         self.reply_to = publication.reply_to
         self.priority = publication.priority
         self.user_id = message.user

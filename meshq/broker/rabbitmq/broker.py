@@ -133,7 +133,7 @@ class ReplyQueue:
 
         def on_reply(message: RawDelivery) -> None:
             delivery = AmqpDelivery(message, queue)
-            self.handler.on_reply(delivery.correlation_id, delivery)
+            self.handler.on_reply(delivery)
 
         connection.deliver_callbacks[channel.number] = on_reply
         await channel.consume(queue, auto_ack=True, exclusive=True)

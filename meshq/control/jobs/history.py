@@ -20,12 +20,14 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
+from meshq.messaging.jobs.cancelled_parents import CancelledParents
 
 logger = logging.getLogger(__name__)
 
 TRIM_INTERVAL_SECONDS = 10.0
 """At 3,000 submissions a second, a backlog takes 3% of the default Redis in this time."""
 EPOCH_CHECK_SECONDS = 1.0
+CANCELLED_PARENTS_CHECK_SECONDS = 2.0
 ARRIVAL_MS = 60_000
 """How long after its submission or its due time a job may still be on its way to its queue."""
 
@@ -84,3 +86,13 @@ class JobHistoryTrimmer:
         for topic in topics:
             queues += topology.list_job_queues(topic)
         return {stats.ready for stats in await self.broker.stats(queues)} != {0}
+
+
+async def cancel_children_of_all_services(store: Store, registry_cache: RegistryCache, clock: Clock) -> None:
+    """Pass cancellations on to child jobs, which a service without a running instance cannot do. Never returns."""
+    parents: dict[str, CancelledParents] = {}
+    while True:
+        await asyncio.sleep(CANCELLED_PARENTS_CHECK_SECONDS)
+        services = registry_cache.snapshot.services
+        parents = {name: parents.get(name) or CancelledParents(store, clock, name) for name in services}
+        await asyncio.gather(*(each.cancel_children() for each in parents.values()))

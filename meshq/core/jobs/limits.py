@@ -29,8 +29,13 @@ RATE_PATTERN = r"([1-9][0-9]{0,5})/([smh])"
 MAX_LIMITS = 16
 MAX_CONCURRENCY = 1000
 """The largest concurrency limit. Each operation on a bucket reads all of its permits."""
-PERMIT_LEASE_MS = 10_000
-"""How long a reservation lasts, or the permit of a dead instance."""
+PERMIT_LEASE_MS = 30_000
+"""How long a permit lasts without a renewal.
+
+An instance that is cut off aborts its job before then. It must not mistake the loss of a machine with both Redis's primary
+and its broker node for that, and recovering from such a loss can take 20 s.
+"""
+RESERVATION_MS = 10_000
 RECHECK_MS = 5000
 """How long a refusal by a concurrency stands if no permit is freed, because permits can also expire."""
 SLOT_DESCRIPTION = "a free slot"

@@ -166,6 +166,11 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
         return self.state in FINISHED_STATES
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether the job is cancelled, or its holder has been asked to abort it."""
+        return self.state == JobState.CANCELLED or (bool(self.cancelled_by) and not self.is_finished)
+
+    @property
     def is_limited(self) -> bool:
         return bool(self.limit) and not self.is_finished and not self.cancelled_by
 

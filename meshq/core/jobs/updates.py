@@ -227,7 +227,10 @@ def list_cancelled_parents(replies: Mapping[str, JobReply], updates: Mapping[str
     """Return the IDs of the jobs with children that `updates` may have cancelled."""
     job_ids = []
     for job_id, (record, _) in replies.items():
-        is_cancelled_parent = record is not None and record.has_children and record.state == JobState.CANCELLED
-        if is_cancelled_parent and isinstance(updates.get(job_id), Cancel | Report | None):  # None: it was replaced
+        if record is None or not record.has_children or not record.is_cancelled:
+            continue
+        update = updates.get(job_id)  # None if the job was replaced
+        # A running job's holder may have died, so a request to cancel it does not wait for that holder's report.
+        if isinstance(update, Cancel) or (record.is_finished and isinstance(update, Report | None)):
             job_ids.append(job_id)
     return job_ids

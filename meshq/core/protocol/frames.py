@@ -17,9 +17,21 @@ from typing import Annotated, ClassVar
 from msgspec import Meta, Struct
 
 from meshq.core.http.messages import are_valid_headers
-from meshq.core.protocol.fields import AmqpName, CallNumber, Count, MessageId, Payload, ServiceId, Trailers, WireStruct
+from meshq.core.protocol.fields import (
+    AmqpName,
+    CallNumber,
+    Count,
+    MessageId,
+    Payload,
+    ServiceId,
+    Trailers,
+    WireStruct,
+    matching,
+)
 from meshq.core.protocol.wire import DecodeError
 
+MAX_PERMIT_ALLOWANCES = 16
+"""One for each of a route policy's limits."""
 MAX_ERROR_LENGTH = 1000
 ErrorText = Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)]
 
@@ -204,4 +216,22 @@ class Purged(WireStruct, frozen=True, kw_only=True, tag="purged"):
     queue: AmqpName
 
 
-Frame = Claim | Grant | Running | Return | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong | Purged
+# --- from an instance to the control plane ----------------------------------------------------------------------------
+
+
+class Permit(WireStruct, frozen=True, kw_only=True, tag="permit"):
+    """The instance cannot reach Redis, so the control plane updates the permit of one of its jobs (`core.jobs.limits`)."""
+
+    from_caller: ClassVar[bool] = False
+    service: ServiceId
+    id: MessageId
+    action: Annotated[str, matching("renew|lend|resume|release")]
+    """An `AllowanceAction`."""
+    allowances: Annotated[dict[MessageId, Count], Meta(max_length=MAX_PERMIT_ALLOWANCES)]
+    """The concurrency of each allowance, by its name."""
+    depth: Count
+
+
+Frame = (
+    Claim | Grant | Running | Return | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong | Purged | Permit
+)

@@ -88,10 +88,7 @@ def reply_routing_key(service: str, instance: str, suffix: str) -> str:
 
 
 def reply_queue_from_key(reply_to: str) -> str:
-    """Return the name of the reply queue that a reply routing key leads to.
-
-    External AMQP clients need it because they reply through the default exchange.
-    """
+    """Return the name of the reply queue that a reply routing key leads to."""
     service, instance, suffix = reply_to.split(".")
     return reply_queue(service, instance, suffix)
 

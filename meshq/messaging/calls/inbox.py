@@ -5,8 +5,7 @@ Each sidecar has one exclusive reply queue. It receives:
 - Responses, and *frames* (the protocol's control and stream records), from the instances that this sidecar calls. Most
   become events for the call's coroutine in client.py. A call's *holder* is the instance appointed to run it.
 - Replies to jobs and route lookups, which are collected by `expect_replies`.
-- Replies from external AMQP workers.
-- An operator's notifications of a purge.
+- An operator's notifications of a purge and, at the control plane, the permits of sidecars that lack Redis.
 - Calls and frames from this sidecar's own callers, which are passed on to `serve`.
 
 Other sidecars address the queue by a service name and a random number, which is the `inbox` in their records.
@@ -42,7 +41,7 @@ from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery
 from meshq.messaging.calls import error_responses
 from meshq.messaging.calls.balancer import UNREACHABLE_SECONDS, Balancer, Target
-from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
+from meshq.messaging.calls.pending import AwaitedCall, PendingCall, Signal
 from meshq.messaging.calls.record_sender import RecordSender, RemoteAddress
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
 from meshq.messaging.calls.table import CallTable
@@ -89,6 +88,7 @@ class Inbox:
         self.on_room: Callable[[Target, frames.Room], None] = noop
         """Receives an instance's offer of *room*: free capacity for a number of calls."""
         self.on_purged: Callable[[str], None] = noop
+        self.on_permit: Callable[[frames.Permit], None] = noop
         self.on_lookup: Callable[[Delivery], None] | None = None
         """Replies to route lookups. The control plane sets it before `open`, and receives those for all services."""
         self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock, sender.memory.outbound)
@@ -181,14 +181,14 @@ class Inbox:
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
+    def on_reply(self, delivery: Delivery) -> None:
         self.last_message_at = self._sender.clock.monotonic()
         if self.calls_awaiting_broker:
             for call in self.calls_awaiting_broker:
                 call.post(Signal.BROKER_WORKS)
             self.calls_awaiting_broker.clear()
         if delivery.content_type != CONTENT_TYPE:
-            self._on_external_reply(correlation_id, delivery)
+            self._metrics.count("undecodable")
             return
         if not delivery.body and self.on_lookup is not None:  # only a route lookup has no records
             self.on_lookup(delivery)
@@ -215,6 +215,9 @@ class Inbox:
                 case frames.Purged():
                     if self._authenticate(OPERATOR_NAME, delivery):
                         self._on_purged(record.queue)
+                case frames.Permit():
+                    if self._authenticate(record.service, delivery):
+                        self.on_permit(record)
                 case frames.CallFrame() if not record.from_caller:
                     if self._authenticate(record.address.service, delivery):
                         self._on_call_frame(record)
@@ -226,14 +229,6 @@ class Inbox:
         if is_forged:
             self._metrics.count("forged_reply")
         return not is_forged
-
-    def _on_external_reply(self, call_id: str, delivery: Delivery) -> None:
-        """The sender is not authenticated, because only a client that received the call can know its random ID."""
-        call = self.external_calls.get(call_id)
-        if call is None:
-            self._metrics.count("late_reply")
-        else:
-            call.post(NativeReply(delivery))
 
     def _on_response(self, reply: Response | ErrorReply, user_id: str) -> None:
         call = self._calls.get(reply.id)
@@ -410,7 +405,7 @@ class Inbox:
             call.post(Signal.MAYBE_LOST)
 
     def on_replies_lost(self) -> None:
-        for call in self.list_calls():
+        for call in self._calls:
             call.post(Signal.DISCONNECTED)
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:

@@ -1,10 +1,11 @@
-"""Writes to the job history in the background, and cancels jobs.
+"""Writes to the job history in batches, and cancels jobs.
 
 The store keeps one *history* of job records for each pair of a called service and a caller. The caller writes an
-`Accept` when it has sent a job. The instance that runs the job writes an `Acquire` to start it, and `Report`s of its
+`Accept` before it responds with 202. The instance that runs the job writes an `Acquire` to start it, and `Report`s of its
 state. A cancellation only marks the record, where that instance finds it.
 """
 
+import asyncio
 import logging
 import re
 from collections import Counter, defaultdict
@@ -31,7 +32,9 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_job_major, parse_job_service
 from meshq.interfaces import Publication, Store, StoreUnavailableError
+from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.flush_loop import FlushLoop
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
@@ -48,9 +51,10 @@ _History = tuple[str, str]
 
 
 class JobWriter:
-    """Writes job updates to the store in batches, so that no message waits for the history.
+    """Writes job updates to the store in batches.
 
-    Only the latest update of each job is written. During a store outage, the updates wait in memory.
+    Of the updates that are queued for the background, only each job's latest is written. During a store outage, they wait
+    in memory.
     """
 
     def __init__(self, store: Store) -> None:
@@ -60,9 +64,12 @@ class JobWriter:
         self._lost_until_ms: dict[_History, int] = {}
         """For each history, the latest creation or due time of a job whose update was dropped, until the gap is stored."""
         self._flush_loop = FlushLoop("write the job history", self._unwritten, self._flush, FLUSH_INTERVAL_SECONDS)
+        self._tasks = BackgroundTasks()
+        self._acceptances = BatchedOperation(self._write_acceptances, MAX_UPDATES_PER_WRITE, self._tasks)
 
     async def close(self) -> None:
         """Write the remaining updates, unless the store is unavailable."""
+        await self._tasks.join()
         await self._flush_loop.close()
 
     def put(self, service: str, caller: str, job_id: str, update: Accept | Report) -> None:
@@ -78,9 +85,25 @@ class JobWriter:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms, update.due_ms)
         self._flush_loop.wake()
 
-    def put_accepted(self, request: Request, topic: str) -> None:
-        """Queue the caller's record of a job that the broker or the spool has accepted."""
-        self.put(get_topic_service(topic), request.caller, request.id, build_acceptance(request, topic))
+    async def record_accepted(self, request: Request, topic: str) -> None:
+        """Write the caller's record of a job that the broker or the spool has accepted.
+
+        Nothing else knows of a waiting job, so its record must not depend on this process once the client has its
+        response. During a store outage, the record is queued instead, because the job is accepted anyway.
+        """
+        service = get_topic_service(topic)
+        acceptance = build_acceptance(request, topic)
+        try:
+            await self._acceptances.submit((service, request.caller), (request.id, acceptance))
+        except Exception:  # noqa: BLE001 - no error may fail an accepted job; the flush reports an unexpected one
+            self.put(service, request.caller, request.id, acceptance)
+        except asyncio.CancelledError:
+            self.put(service, request.caller, request.id, acceptance)
+            raise
+
+    async def _write_acceptances(self, history: _History, acceptances: list[tuple[str, Accept]]) -> None:
+        service, caller = history
+        await self._store.update_jobs(service, caller, dict(acceptances))
 
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
         """Return a job's unwritten update, if it has one."""

@@ -178,11 +178,11 @@ class PeerBroker:
 
     # --- the reply handler --------------------------------------------------------------------------------------------
 
-    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
-        if correlation_id == CORRELATION_ID and delivery.content_type == CONTENT_TYPE:
+    def on_reply(self, delivery: Delivery) -> None:
+        if delivery.correlation_id == CORRELATION_ID and delivery.content_type == CONTENT_TYPE:
             self._on_introduction(delivery)
         else:
-            self._handler.on_reply(correlation_id, delivery)
+            self._handler.on_reply(delivery)
 
     def _on_introduction(self, delivery: Delivery) -> None:
         try:
@@ -206,7 +206,7 @@ class PeerBroker:
 
     def _on_peer_delivery(self, delivery: Delivery) -> None:
         self._message_counts["received"] += 1
-        self._handler.on_reply(correlation_id="", delivery=delivery)
+        self._handler.on_reply(delivery)
 
     def on_replies_lost(self) -> None:
         self._end_sessions()  # they stand for the old reply address

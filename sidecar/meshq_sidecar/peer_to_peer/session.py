@@ -71,6 +71,7 @@ class PeerDelivery:
     content_type = CONTENT_TYPE
     queue = PEER_CONNECTION_QUEUE
     message_id = ""
+    correlation_id = ""
     priority = None
     redelivered = False
     delivery_count = None

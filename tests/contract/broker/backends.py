@@ -122,8 +122,8 @@ class RecordingReplyHandler:
         self.rejected = Recorder[tuple[str, str, str]]()
         self.sends_lost = Recorder[None]()
 
-    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
-        self.replies((correlation_id, delivery))
+    def on_reply(self, delivery: Delivery) -> None:
+        self.replies((delivery.correlation_id, delivery))
 
     def on_unroutable(self, message_id: str) -> None:
         self.unroutable(message_id)

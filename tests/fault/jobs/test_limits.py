@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from meshq import backends
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.limits import PERMIT_LEASE_MS, JobLimit
 from meshq.core.registry.route_policy import Policy
 from meshq.runtime.clock import SystemClock
 from tests.support.processes.pods import ProcessMesh, environment, running_process_mesh
@@ -100,11 +100,11 @@ def pipeline(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Pipeli
 
 def test_concurrency_is_never_exceeded_and_recovers_after_a_worker_is_killed(pipeline: Pipeline) -> None:
     pipeline.start(JobLimit(concurrency=5))
-    pipeline.send([f"/work/{n}?seconds=1" for n in range(150)])
+    pipeline.send([f"/work/{n}?seconds=1" for n in range(200)])
     pipeline.wait_for_ends(20)
     victim = pipeline.events("start")[-1].pid
     killed_at = pipeline.kill(victim)
-    pipeline.wait_for_ends(150)
+    pipeline.wait_for_ends(200)
 
     events = pipeline.events()
     lost_count = sum(1 if event.kind == "start" else -1 for event in events if event.pid == victim)
@@ -113,7 +113,7 @@ def test_concurrency_is_never_exceeded_and_recovers_after_a_worker_is_killed(pip
     refusals = sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars)
     print(f"{lost_count} permits lost; {events[-1].at - events[0].at:.0f} s; the survivors refused {refusals:.0f}")
     assert max(level for _, level in levels) == 5
-    assert max(level for (at, _), level in levels if at > killed_at + 10) == 5
+    assert max(level for (at, _), level in levels if at > killed_at + PERMIT_LEASE_MS / 1000) == 5
 
 
 def test_fan_out_finishes_and_a_killed_parent_repeats_no_finished_child(pipeline: Pipeline) -> None:

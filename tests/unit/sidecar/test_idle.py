@@ -37,8 +37,8 @@ async def test_only_three_instances_of_an_idle_service_poll(harness: Harness) ->
     assert await asyncio.gather(*[count_requests(pod, seconds=60) for pod in pods]) == [
         {},
         {},
-        {"acquire_lease": 100, "pop_cancelled_parents": 1},
-        {"acquire_lease": 30, "stats": 30, "put_queue_depths": 30, "pop_cancelled_parents": 1, "sync_subscriptions": 6},
+        {"acquire_lease": 100},
+        {"acquire_lease": 30, "stats": 30, "put_queue_depths": 30, "sync_subscriptions": 6},
     ]
 
     for pod in candidates:

@@ -4,7 +4,7 @@ import json
 
 from msgspec.structs import astuple
 
-from meshq.core.jobs.limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS
+from meshq.core.jobs.limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS, RESERVATION_MS
 from meshq.core.jobs.record import (
     CANCELLED_BY_CALLER,
     CHANGE_TAG_LENGTH,
@@ -47,6 +47,7 @@ def build_limit_prelude() -> str:
     constants = {
         "MAX_CONCURRENCY": MAX_CONCURRENCY,
         "PERMIT_LEASE_MS": PERMIT_LEASE_MS,
+        "RESERVATION_MS": RESERVATION_MS,
         "RECHECK_MS": RECHECK_MS,
         "MAX_OUTAGE_MS": round(MAX_OUTAGE_SECONDS * 1000),
     }

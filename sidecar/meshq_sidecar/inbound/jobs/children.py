@@ -110,13 +110,16 @@ class AdoptChildren:
         """Send the child, and remember it in case the parent is cancelled."""
         sending = inner(child)
         key = ChildKey(child.call.address.service, child.id)
-        self.get_receiver().jobs.add_child(parent, key)
+        jobs = self.get_receiver().jobs
+        jobs.add_child(parent, key)
 
-        async def forget_unless_accepted() -> HttpResponse:
+        async def finish_sending() -> HttpResponse:
             response = await sending
-            if response.status != HTTPStatus.ACCEPTED and parent.children:
-                # It was rejected, or has finished.
+            if response.status == HTTPStatus.ACCEPTED:
+                # If this process dies, only the parent's record shows that a cancellation has children to reach.
+                await jobs.write_queued_report(parent)
+            elif parent.children:  # it was rejected, or has finished
                 parent.children.discard(key)
             return response
 
-        return forget_unless_accepted()
+        return finish_sending()

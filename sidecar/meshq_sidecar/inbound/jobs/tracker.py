@@ -427,6 +427,11 @@ class JobTracker:
         if job.lease_report and not job.lease_report.has_children:
             self._report(job, replace(job.lease_report, has_children=True))
 
+    async def write_queued_report(self, job: TrackedJob) -> None:
+        """Write the job's latest report now, unless the store is unavailable."""
+        with suppress(StoreUnavailableError):
+            await self._writer.write_queued(self._service, job.message.sender.name, [job.message.request.id])
+
     async def _cancel_children(self, job: TrackedJob) -> None:
         job_id = job.message.request.id
         children: list[tuple[str, str]] = sorted(job.children or ())

@@ -111,6 +111,12 @@ async def test_call_to_an_external_worker_returns_its_reply_as_the_http_response
     await reply_with_doubled_body(external, headers={"http-status": 422})
     assert (await call).status == 422
 
+    call = checkout.call("thumbnails", "POST /rotate")
+    _, request, _ = await external.get("images")
+    harness.faults.outage("broker", checkout).end()
+    external.publish(b"rotated", request.reply_to, correlation_id=request.correlation_id)
+    assert (await call).body == b"rotated", "the reply outlasts the caller's connection"
+
     call = checkout.call("thumbnails", "POST /enlarge", body=bytes(60))
     await reply_with_doubled_body(external)
     assert (await call).error == "bad-gateway", "the reply exceeds MESHQ_MAX_BODY"

@@ -179,6 +179,7 @@ VALID: dict[str, list[Record]] = {
         frames.Ping(),
         frames.Pong(service="orders", inbox=9),
         frames.Purged(queue="meshq.orders.v1.call"),
+        frames.Permit(service="orders", id="5f0c2a", action="renew", allowances={"9b1d47": 4}, depth=1),
     ],
     "frames: upgrade": [frames.Head(id="m1", address=ADDRESS, sequence=0, is_upgrade=True)],
     "frames: end with an error and trailers": [

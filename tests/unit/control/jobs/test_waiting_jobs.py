@@ -9,6 +9,7 @@ from meshq.core.jobs.updates import Cancel, Defer, Report
 from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.jobs.history_writer import build_deferral
+from meshq.registry.redis.store.client import RedisStore
 from meshq.scaling.signals import get_gauge_values
 from tests.support.harness import Harness, Pod
 
@@ -144,29 +145,27 @@ async def test_children_are_cancelled_by_a_purge_of_their_parent_but_not_by_a_fo
     assert (await documents.result(child_id)).status == 410
 
 
-async def test_idle_instance_rarely_checks_for_cancelled_parents_and_skips_unreadable_ones(
+async def test_children_are_cancelled_without_an_instance_of_their_parent_despite_an_unreadable_one(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     documents = await harness.start("documents", MESHQ_APP_CONCURRENCY="2")
     shop = await harness.start_client("shop")
+    await harness.control_port()
     parent_ids = [await shop.send("documents") for _ in range(2)]
     for parent in await documents.app.next_requests(2):
         child_id = await documents.send("documents", headers={"Meshq-Parent": parent.id, "Meshq-Delay": "1h"})
-        parent.respond(503, headers={"Retry-After": "600"})
-    await documents.terminate()
-    successor = await harness.start("documents")
-    await asyncio.sleep(30)
-    assert successor.store.calls.count("pop_cancelled_parents") == 1
+    with harness.faults.outage("store", documents):  # a killed process makes no last writes
+        await documents.kill()
 
     for parent_id in parent_ids:
         await shop.api(f"DELETE /v1/jobs/{parent_id}")
-    get_job = harness.store.get_job
+    get_job = RedisStore.get_job
 
-    async def fail_for_first_parent(service: str, caller: str, job_id: str) -> JobRecord | None:
+    async def fail_for_first_parent(store: RedisStore, service: str, caller: str, job_id: str) -> JobRecord | None:
         if job_id == parent_ids[0]:
             raise StoreUnavailableError("WRONGTYPE")
-        return await get_job(service, caller, job_id)
+        return await get_job(store, service, caller, job_id)
 
-    monkeypatch.setattr(successor.store, "get_job", fail_for_first_parent)
-    await asyncio.sleep(35)
-    assert (await successor.result(child_id)).status == 410
+    monkeypatch.setattr(RedisStore, "get_job", fail_for_first_parent)
+    await asyncio.sleep(3)
+    assert (await harness.control(f"GET /v1/jobs/{child_id}")).json()["state"] == "cancelled"

@@ -379,7 +379,7 @@ async def test_native_amqp_reply_to_mesh_call_is_dropped(harness: Harness) -> No
     request.respond(201)
 
     assert (await call).status == 201
-    assert await checkout.metric("meshq_late_replies_total") == 1
+    assert await checkout.metric("meshq_undecodable_replies_total") == 1
 
 
 async def test_replies_are_not_authenticated_if_services_share_a_broker_user(harness: Harness) -> None:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
@@ -41,10 +40,10 @@ async def last_sent(harness: Harness, pod: Pod) -> tuple[Publication, dict[str, 
 
 async def reply(harness: Harness, caller: Pod, body: bytes) -> None:
     """Reply to the caller's last message."""
-    _, properties = await last_sent(harness, caller)
+    sent, properties = await last_sent(harness, caller)
     message = Publication(
-        exchange=topology.REPLIES_EXCHANGE,
-        routing_key=caller.broker.reply_to,
+        exchange="",
+        routing_key=sent.reply_to,
         body=body,
         message_id=properties["correlation_id"],
         kind="reply",
@@ -80,7 +79,7 @@ async def test_call_to_an_external_worker_keeps_its_ordering_key_priority_deadli
     assert properties["correlation_id"] == sent.message_id
     assert properties["headers"].get("meshq-key") == headers.get("Meshq-Key")
     assert properties["headers"]["traceparent"] == headers["Traceparent"]
-    assert (sent.reply_to == topology.reply_queue_from_key(checkout.broker.reply_to)) == (not mode)
+    assert sent.reply_to.startswith("meshq.checkout.reply.") == (not mode)
 
 
 async def test_external_worker_reply_is_limited_by_the_max_body_setting(harness: Harness) -> None:
@@ -131,18 +130,21 @@ async def test_caller_without_durable_queues_cannot_send_jobs(harness: Harness) 
     assert (await checkout.call("thumbnails", "POST /", headers=ASYNC)).error == "bad-header"
 
 
-async def test_call_buffered_during_a_broker_outage_is_sent_once_and_never_retried(harness: Harness) -> None:
+async def test_call_is_sent_once_and_gets_its_reply_through_broker_outages(harness: Harness) -> None:
     """An external worker does not deduplicate, so an idempotency key does not make a second attempt safe."""
     checkout = await start_caller(harness)
     with harness.faults.outage("broker", checkout):
         call = checkout.call("thumbnails", "POST /", headers={"Idempotency-Key": "k"}, body=b"7")
         await asyncio.sleep(1)
-    await harness.settle()
+    await asyncio.sleep(1)
 
-    harness.faults.outage("broker", checkout).end()
+    with harness.faults.outage("broker", checkout):
+        await reply(harness, checkout, b"done")
 
-    assert (await call).error == "bad-gateway"
-    assert [(sent.body, sent.expiration_ms) for sent in checkout.broker.published] == [(b"7", 29_000)]
+    assert (await call).body == b"done"
+    (sent,) = checkout.broker.published
+    assert sent.expiration_ms is not None
+    assert 28_000 < sent.expiration_ms <= 29_000
 
 
 async def test_late_reply_from_an_external_worker_is_counted_and_dropped(harness: Harness) -> None:

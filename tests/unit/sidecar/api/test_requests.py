@@ -206,8 +206,8 @@ async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
     for call_id in ("0123456789abcdef" * 2, "a", "a/b", "", "%00", "%C3%A9", "x" * 65):
         assert ((await checkout.result(call_id)).status, await cancel(checkout, call_id)) == (404, 404), call_id
 
-    # Only the two valid IDs are looked up, twice for each method.
-    assert checkout.store.calls.count("find_callee") == 8
+    # Only the two valid IDs are looked up, once for each method.
+    assert checkout.store.calls.count("find_callee") == 4
 
 
 async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harness) -> None:
@@ -294,15 +294,16 @@ async def test_accepted_calls_are_flushed_to_the_store_at_shutdown(harness: Harn
     assert (await (await harness.start_client("checkout")).result(call_id)).status == 202
 
 
-async def test_request_status_finds_a_call_that_another_instance_has_just_accepted(harness: Harness) -> None:
+async def test_accepted_job_is_recorded_even_if_its_sender_dies_at_once(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     replica = await harness.start_client("checkout")
     await checkout.send("orders")
-    await harness.settle()
-    call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})  # waits for the next batch
-    assert await harness.store.get_job("orders", "checkout", call_id) is None
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})
+    with harness.faults.outage("store", checkout):
+        await checkout.kill()
 
     assert (await replica.result(call_id)).status == 202
+    assert await cancel(replica, call_id) == 204
 
 
 async def test_job_whose_record_is_lost_gets_404_until_it_is_recorded_again(harness: Harness) -> None:

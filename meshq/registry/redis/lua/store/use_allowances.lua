@@ -57,7 +57,7 @@ local function load(hash, allowance)
   local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false, 0, 0, now}
   for name, permit in pairs(bucket[PERMITS]) do
     if now - bucket[USED_AT] > OUTAGE_GAP_MS and not permit[WAS_EXTENDED] then
-      permit[EXPIRES] = now + RECHECK_MS
+      permit[EXPIRES] = math.max(permit[EXPIRES], now + RECHECK_MS)
       permit[WAS_EXTENDED] = true
     elseif permit[EXPIRES] <= now then
       bucket[PERMITS][name] = nil
@@ -90,7 +90,7 @@ local function is_start(action)
 end
 
 local function get_wake_time(entry)
-  local lead = entry.interval < PERMIT_LEASE_MS and WAKE_LEAD_MS or 0
+  local lead = entry.interval < RESERVATION_MS and WAKE_LEAD_MS or 0
   return math.max(entry.bucket[NEXT_WAKE], entry.bucket[NEXT_START] - lead)
 end
 
@@ -193,15 +193,15 @@ local function use_rate(action, entry, reservation, is_refused)
     local is_unused = is_refused or action == 'unreserve'
     is_freed = is_unused or was_fully_reserved
     if is_unused then
-      bucket[NEXT_WAKE] = bucket[NEXT_WAKE] - math.min(entry.interval, PERMIT_LEASE_MS)
+      bucket[NEXT_WAKE] = bucket[NEXT_WAKE] - math.min(entry.interval, RESERVATION_MS)
     end
   end
   if is_refused then
     return is_freed
   elseif action == 'reserve' then
-    table.insert(bucket[RESERVATIONS], {reservation, now + PERMIT_LEASE_MS})
+    table.insert(bucket[RESERVATIONS], {reservation, now + RESERVATION_MS})
     local due = get_wake_time(entry)
-    bucket[NEXT_WAKE] = (now - due <= WAKE_CATCH_UP_MS and due or now) + math.min(entry.interval, PERMIT_LEASE_MS)
+    bucket[NEXT_WAKE] = (now - due <= WAKE_CATCH_UP_MS and due or now) + math.min(entry.interval, RESERVATION_MS)
   elseif is_start(action) then
     bucket[NEXT_START] = math.max(bucket[NEXT_START], now) + entry.interval
     if action == 'take' then
@@ -234,7 +234,7 @@ local function use_concurrency(action, bucket, name, depth, reservation, is_refu
       bucket[PERMITS][name] = {'resuming', depth, expires, taken}
     end
   elseif action == 'reserve' then
-    table.insert(bucket[RESERVATIONS], {reservation, expires})
+    table.insert(bucket[RESERVATIONS], {reservation, now + RESERVATION_MS})
   else
     bucket[PERMITS][name] = {'working', depth, expires, taken}
   end

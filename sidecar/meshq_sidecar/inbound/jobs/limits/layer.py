@@ -3,21 +3,23 @@
 All instances share these rate and concurrency limits through the store (see `meshq.core.jobs.limits`):
 
 - An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
-- A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it.
+- A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it, in Redis
+  or else through the control plane. An instance that can do neither aborts the job, before another can take the permit.
 - A job is *woken* when the dispatcher has reserved its allowances, and returned it from the held queue.
 
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
 """
 
 import asyncio
+import logging
 from collections.abc import Awaitable
-from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
+from meshq.core.http.messages import RequestFailure
 from meshq.core.jobs.limits import (
     PERMIT_LEASE_MS,
     SLOT_DESCRIPTION,
@@ -27,20 +29,27 @@ from meshq.core.jobs.limits import (
     find_allowances,
     get_depth,
 )
+from meshq.core.protocol import frames
 from meshq.core.protocol.message import Held
-from meshq.interfaces import StoreUnavailableError
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import CALLS_EXCHANGE, control_plane_lookup_routing_key
+from meshq.interfaces import Publication, PublishOutcome, StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.jobs.limits.election import DispatcherElection
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
+logger = logging.getLogger(__name__)
+
 MAX_BACKOFF_SECONDS = 30
 """The longest delay of a job that waits in the delay queues instead of the held queue."""
 MAX_BACKOFF_DOUBLINGS = 10
 """Bounds the exponent of that delay, which comes from the message."""
 ORDERED_POLL_SECONDS = 1
-RENEW_INTERVAL_SECONDS = PERMIT_LEASE_MS / 1000 / 4
+RENEW_INTERVAL_SECONDS = 2.5
+"""Half of `RECHECK_MS`, from which Redis infers an outage if no permit of a limit is renewed."""
+MAX_UNRENEWED_SECONDS = PERMIT_LEASE_MS / 1000 - 2 * RENEW_INTERVAL_SECONDS
 
 
 @dataclass(slots=True)
@@ -51,6 +60,9 @@ class _Permit:
     reservation: str
     action: AllowanceAction
     """What the next write does. A delayed write therefore cannot restore an earlier state."""
+    renewed_at: float
+    """The monotonic time at which the last successful write began."""
+    is_lost: bool = False
 
 
 class JobLimiter:
@@ -127,7 +139,9 @@ class JobLimiter:
         allowances = find_allowances(self._context.policy.limits, request.target, request.durable.labels)
         held = request.durable.held
         reservation = "" if held is None else held.reservation
-        return _Permit(token_hex(6), allowances, get_depth(request), reservation, action)
+        return _Permit(
+            token_hex(6), allowances, get_depth(request), reservation, action, self._context.clock.monotonic()
+        )
 
     async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
         """Take the job's allowances and run it, or hold it if they are refused. Raises `StoreUnavailableError`."""
@@ -149,9 +163,13 @@ class JobLimiter:
         if self._renewer is None or self._renewer.done():
             self._renewer = self._context.tasks.start(self._renew_permits(), "renew permits")
         try:
-            return await inner(message)
+            attempt = await inner(message)
         finally:
             self._release(self._permits.pop(message.handle))
+        if permit.is_lost and isinstance(attempt.outcome, RequestFailure):
+            attempt.decision = Requeue()
+            attempt.is_interrupted = True
+        return attempt
 
     async def _hold(self, message: Message, reason: str) -> Attempt:
         """Move a job to the held queue. An ordered job polls instead, because it must not leave its queue."""
@@ -205,8 +223,7 @@ class JobLimiter:
 
         async def release() -> None:
             for _ in range(PERMIT_LEASE_MS // 1000):
-                with suppress(StoreUnavailableError):
-                    await self._write(permit)
+                if await self._write_or_relay(permit):
                     return
                 await asyncio.sleep(1)
 
@@ -216,16 +233,54 @@ class JobLimiter:
     async def _renew_permits(self) -> None:
         while self._permits:
             await asyncio.sleep(RENEW_INTERVAL_SECONDS)
-            for permit in self._permits.values():
+            for handle, permit in list(self._permits.items()):
                 self._write_in_background(permit)
+                if self._context.clock.monotonic() >= permit.renewed_at + MAX_UNRENEWED_SECONDS:
+                    self._abort(handle, permit)
+
+    def _abort(self, handle: DeliveryHandle, permit: _Permit) -> None:
+        if not permit.is_lost:
+            logger.warning("aborting a job under a concurrency limit: neither Redis nor the broker is reachable")
+        permit.is_lost = True
+        handle.abort()
 
     def _write_in_background(self, permit: _Permit) -> None:
-        async def write() -> None:
-            with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
-                await self._write(permit)
+        if permit.allowances:  # if this fails, the permit is renewed again, or expires
+            self._context.tasks.start(self._write_or_relay(permit), "update a permit")
 
-        if permit.allowances:
-            self._context.tasks.start(write(), "update a permit")
+    async def _write_or_relay(self, permit: _Permit) -> bool:
+        """Write a permit, or else send it to the control plane. Return whether Redis itself has responded."""
+        started_at = self._context.clock.monotonic()
+        try:
+            await self._write(permit)
+            is_written = True
+        except StoreUnavailableError:
+            is_written = False
+        if is_written or await self._relay(permit):
+            permit.renewed_at = max(permit.renewed_at, started_at)
+        return is_written
+
+    async def _relay(self, permit: _Permit) -> bool:
+        """Return whether the broker has taken the permit.
+
+        The job then continues whatever becomes of it. If Redis is down for the control plane too, no other job can start.
+        """
+        allowances = {item.name: item.concurrency for item in permit.allowances if not item.is_rate}
+        if permit.action is AllowanceAction.UNRESERVE or not allowances:
+            return False
+        service = self._context.identity.service
+        frame = frames.Permit(
+            service=service, id=permit.id, action=permit.action.value, allowances=allowances, depth=permit.depth
+        )
+        publication = Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=control_plane_lookup_routing_key(service, is_authenticated=self._context.verifies_callers),
+            body=encode(frame),
+            message_id=permit.id,
+            kind="permit",
+        )
+        outcome = await self._context.publisher.publish_once(publication)
+        return outcome in (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE)
 
     async def _write(self, permit: _Permit) -> Refusal | None:
         service = self._context.identity.service

@@ -492,7 +492,7 @@ async def test_store_calls_of_the_job_history_are_batched(harness: Harness) -> N
     orders.app.respond_with(200)
     await pause(orders)
     await asyncio.sleep(15)  # a new sidecar also checks each record before it acquires the lease
-    await send_many(checkout, 30)
+    await asyncio.gather(*(checkout.send("orders") for _ in range(30)))
     await resume(orders)
     await asyncio.sleep(5)
 

@@ -474,16 +474,47 @@ async def test_permit_of_a_job_that_ends_during_a_redis_handover_is_free_soon_af
 
 
 async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness: Harness) -> None:
-    shop, ocr = await start(harness, {"concurrency": 1}, after=40)
+    shop, ocr = await start(harness, {"concurrency": 1}, after=70)
     await send(shop, 1)
     await harness.settle()
     with harness.faults.outage("store"):
-        await asyncio.sleep(15.5)
+        await asyncio.sleep(45.5)
 
     await send(shop, 1)
     await harness.until(lambda: len(ocr.app.requests) == 2)
 
     assert len(ocr.app.in_flight) == 1
+    assert ocr.app.requests[0].id != ocr.app.requests[1].id
+
+
+async def test_instance_that_alone_lacks_redis_keeps_its_job_and_its_permit(harness: Harness) -> None:
+    shop, cut_off = await start(harness, {"concurrency": 1}, after=90)
+    await harness.control_port()
+    await send(shop, 1)
+    rival = await harness.start("ocr")
+    with harness.faults.outage("store", cut_off):
+        await send(shop, 2)
+        await asyncio.sleep(80)
+        assert (len(cut_off.app.in_flight), rival.app.requests) == (1, [])
+
+        await asyncio.sleep(15)
+        assert (cut_off.app.in_flight, len(rival.app.in_flight)) == ([], 1)
+
+
+async def test_instance_that_is_cut_off_aborts_its_job_before_another_takes_the_permit(harness: Harness) -> None:
+    shop, cut_off = await start(harness, {"concurrency": 1}, after=90)
+    (job_id,) = await send(shop, 1)
+    rival = await harness.start("ocr")
+    with harness.faults.outage("store", cut_off), harness.faults.outage("broker", cut_off):
+        await asyncio.sleep(20)
+        assert len(cut_off.app.in_flight) == 1
+        request = await rival.app.next_request()
+        assert (request.id, cut_off.app.in_flight) == (job_id, [])
+
+    await asyncio.sleep(20)
+    request.respond()
+    await asyncio.sleep(20)
+    assert ((await shop.result(job_id)).status, len(list_requests(cut_off, rival))) == (200, 2)
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshq.core.jobs.limits import PERMIT_LEASE_MS
 from meshq_sidecar.outbound import lost_outcomes
 from tests.support.harness import Harness
 
@@ -36,7 +37,7 @@ async def test_only_the_job_whose_outcome_is_lost_becomes_unknown_in_a_busy_serv
             expected[await shop.send("ocr", headers=headers)] = state
     expected[await shop.send("ocr", headers={"Meshq-Delay": "1h"})] = "scheduled"
 
-    await asyncio.sleep(10 + DETECTION_SECONDS)
+    await asyncio.sleep(PERMIT_LEASE_MS / 1000 + DETECTION_SECONDS)  # the first job's permit is not released either
 
     assert await list_states(harness) == expected
     assert [(await shop.result(job_id)).status for job_id in expected] == [404, 202, 202, 202, 202, 202]

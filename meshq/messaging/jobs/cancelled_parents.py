@@ -1,0 +1,57 @@
+"""Cancels the children of cancelled jobs, even if no instance is running the parent.
+
+The Redis ACL does not show a job's children to the caller that cancels it. The caller therefore leaves a notification
+for the parent's service. That service's active sidecars take these notifications, and so does the control plane, because
+the service may have no instance.
+"""
+
+import asyncio
+import re
+from contextlib import suppress
+
+from meshq.core.jobs.ids import is_job_between
+from meshq.core.jobs.record import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery
+from meshq.core.names import SERVICE_ID_PATTERN
+from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.messaging.jobs.history_writer import cancel_jobs, iter_job_pages
+
+MAX_PARENTS_PER_SCAN = 1000
+
+
+class CancelledParents:
+    """The cancelled jobs of one service that may still have unfinished children."""
+
+    def __init__(self, store: Store, clock: Clock, service: str) -> None:
+        self._store = store
+        self._clock = clock
+        self._service = service
+        self._parent_ids: set[str] = set()
+        """The parents that were taken from the store, until their children are cancelled."""
+
+    async def cancel_children(self) -> None:
+        """Take the new notifications, and cancel the children. If the store is unavailable, the next call continues."""
+        with suppress(StoreUnavailableError):
+            parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
+            await asyncio.gather(*(self._add_if_cancelled(caller, job_id) for caller, job_id in parents))
+            if self._parent_ids:
+                await self._cancel_unfinished_children()
+
+    async def _add_if_cancelled(self, caller: str, job_id: str) -> None:
+        # A caller can write a record with the ID of another caller's job.
+        if not re.fullmatch(SERVICE_ID_PATTERN, caller) or not is_job_between(job_id, caller, self._service):
+            return
+        # The read is not retried, because any service can name a record that it has made unreadable.
+        with suppress(StoreUnavailableError):
+            record = await self._store.get_job(self._service, caller, job_id)
+            if record is not None and record.is_cancelled:
+                self._parent_ids.add(job_id)
+
+    async def _cancel_unfinished_children(self) -> None:
+        parent_ids = self._parent_ids
+        query = JobQuery(states=UNFINISHED_STATES, caller=self._service, is_child=True)
+        if len(parent_ids) == 1:  # the store can filter by one parent; several share a scan instead
+            query = query._replace(parent=next(iter(parent_ids)))
+        async for page in iter_job_pages(self._store, query, self._clock.mesh_ms()):
+            children = [job for job in page.jobs if job.record.parent in parent_ids and not job.record.cancelled_by]
+            await cancel_jobs(self._store, children, CANCELLED_BY_CALLER)
+        parent_ids.clear()
