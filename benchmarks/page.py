@@ -109,8 +109,8 @@ def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSi
     replace_blocks(SIZING_GUIDE, {"sizing": f"\n{report.format_sizing(workloads, samples)}\n"})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
-        f"Two sidecars or proxies, with TLS and default settings, on {describe_hardware()} shared with three RabbitMQ "
-        f"nodes. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
+        f"Measured on {describe_hardware()}, which all processes share, including three RabbitMQ nodes. Each call "
+        f"passes two sidecars or proxies, with TLS. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
         "See [Benchmarks](docs/reference/benchmarks.md) for the method."
     )
     replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})

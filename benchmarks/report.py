@@ -124,32 +124,29 @@ def format_workload(workload: Workload, samples: Samples) -> str:
 
 
 def format_overview(samples: Samples) -> str:
-    """Format the summary for the README and the benchmarks page: what meshq costs, and what it gives in return."""
+    """Format the summary for the README and the benchmarks page: what meshq gives, and then what that costs."""
+    proxies = {"Envoy": ENVOY, "nginx": NGINX}
+    balancers = {"Envoy": "least-request", "nginx": "least-conn"}
+    task_queues = {"Celery": "celery", "Dramatiq": "dramatiq"}
 
-    def get(workload: str, case: str, key: str) -> float:
-        return float(median(getattr(sample, key) for sample in samples[workload, case]))
+    def format_row(title: str, workload: str, mesh: str, others: dict[str, str], key: str, spec: str) -> list[str]:
+        def format_case(case: str) -> str:
+            return spec.format(median(getattr(sample, key) for sample in samples[workload, case]))
 
-    def format_failures(workload: str, case: str) -> str:
-        failures = get(workload, case, "failures")
-        return f"{failures:.0f} of {failures + get(workload, case, 'messages'):.0f}"
+        return [title, format_case(mesh), ", ".join(f"{name} {format_case(case)}" for name, case in others.items())]
 
+    restart = samples["restart", MESH][0]
+    call_count = restart.messages + restart.failures
     rows = [
-        (
-            "Median latency at 200 captured calls a second",
-            *(f"{get('rate-200', case, 'p50_ms'):.1f} ms" for case in (CAPTURED, ENVOY, NGINX)),
+        format_row(
+            f"Failed calls of {call_count} while the app restarts", "restart", MESH, proxies, "failures", "{:.0f}"
         ),
-        (
-            "Captured calls a second, 32 concurrent",
-            *(f"{get('concurrent', case, 'rate'):,.0f}" for case in (CAPTURED, ENVOY, NGINX)),
+        format_row("p99 latency with one slow worker of four", "unequal", MESH, balancers, "p99_ms", "{:,.0f} ms"),
+        format_row("Jobs completed a second, with stored results", "jobs", MESH, task_queues, "rate", "{:,.0f}"),
+        format_row(
+            "Median time from a job's submission to its result", "result", MESH, task_queues, "p50_ms", "{:.1f} ms"
         ),
-        ("Failed calls while the app restarts", *(format_failures("restart", case) for case in (MESH, ENVOY, NGINX))),
-        (
-            "p99 with one slow worker of four, each with `MESHQ_APP_CONCURRENCY=1`",
-            *(f"{get('unequal', case, 'p99_ms'):,.0f} ms" for case in (MESH, "least-request", "least-conn")),
-        ),
+        format_row("Median latency at 200 calls a second", "rate-200", CAPTURED, proxies, "p50_ms", "{:.1f} ms"),
+        format_row("Calls a second, 32 concurrent", "concurrent", CAPTURED, proxies, "rate", "{:,.0f}"),
     ]
-    meshq, celery, dramatiq = (get("jobs", case, "rate") for case in (MESH, "celery", "dramatiq"))
-    return (
-        f"{format_table(('Request-reply', 'meshq', 'Envoy', 'nginx'), rows)}\n\nWith equal guarantees and stored results, meshq "
-        f"completes {meshq:,.0f} jobs a second, Celery {celery:,.0f} and Dramatiq {dramatiq:,.0f}."
-    )
+    return format_table(("Case", "meshq", "Compared with"), rows)
