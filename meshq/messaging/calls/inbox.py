@@ -216,7 +216,8 @@ class Inbox:
                     if self._authenticate(OPERATOR_NAME, delivery):
                         self._on_purged(record.queue)
                 case frames.Permit():
-                    if self._authenticate(record.service, delivery):
+                    # Unlike a reply, it names no secret ID, so it is checked whatever this process's broker user is.
+                    if delivery.user_id in (record.service, self._sender.broker.user):
                         self.on_permit(record)
                 case frames.CallFrame() if not record.from_caller:
                     if self._authenticate(record.address.service, delivery):

@@ -7,6 +7,7 @@ the service may have no instance.
 
 import asyncio
 import re
+from collections import Counter
 from contextlib import suppress
 
 from meshq.core.jobs.ids import is_job_between
@@ -16,6 +17,8 @@ from meshq.interfaces import Clock, Store, StoreUnavailableError
 from meshq.messaging.jobs.history_writer import cancel_jobs, iter_job_pages
 
 MAX_PARENTS_PER_SCAN = 1000
+MAX_READS = 3
+"""How often a parent's record is tried. Any service can name a record that it has made unreadable."""
 
 
 class CancelledParents:
@@ -25,14 +28,18 @@ class CancelledParents:
         self._store = store
         self._clock = clock
         self._service = service
+        self._read_counts = Counter[tuple[str, str]]()
+        """The failed reads of the records that notifications have named, by caller and job ID."""
         self._parent_ids: set[str] = set()
-        """The parents that were taken from the store, until their children are cancelled."""
+        """The parents that are known to be cancelled, until their children are too."""
 
     async def cancel_children(self) -> None:
         """Take the new notifications, and cancel the children. If the store is unavailable, the next call continues."""
         with suppress(StoreUnavailableError):
             parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
-            await asyncio.gather(*(self._add_if_cancelled(caller, job_id) for caller, job_id in parents))
+            await asyncio.gather(
+                *(self._add_if_cancelled(caller, job_id) for caller, job_id in {*parents, *self._read_counts})
+            )
             if self._parent_ids:
                 await self._cancel_unfinished_children()
 
@@ -40,11 +47,15 @@ class CancelledParents:
         # A caller can write a record with the ID of another caller's job.
         if not re.fullmatch(SERVICE_ID_PATTERN, caller) or not is_job_between(job_id, caller, self._service):
             return
-        # The read is not retried, because any service can name a record that it has made unreadable.
-        with suppress(StoreUnavailableError):
+        read_count = self._read_counts.pop((caller, job_id), 0) + 1
+        try:
             record = await self._store.get_job(self._service, caller, job_id)
-            if record is not None and record.is_cancelled:
-                self._parent_ids.add(job_id)
+        except StoreUnavailableError:
+            if read_count < MAX_READS:
+                self._read_counts[caller, job_id] = read_count
+            return
+        if record is not None and record.is_cancelled:
+            self._parent_ids.add(job_id)
 
     async def _cancel_unfinished_children(self) -> None:
         parent_ids = self._parent_ids

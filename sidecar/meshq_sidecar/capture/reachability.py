@@ -45,6 +45,8 @@ class Reachability:
         self._get_destination = get_destination
         self._tasks = tasks
         self._connected_at: dict[Endpoint, float] = {}
+        self._failing: set[Endpoint] = set()
+        """The destinations whose latest connection has failed."""
         self._refused: set[Endpoint] = set()
         self._tests: dict[Endpoint, asyncio.Task[None]] = {}
 
@@ -65,7 +67,8 @@ class Reachability:
     def lacks_success(self, endpoint: Endpoint) -> bool:
         """Return whether the Service has Ready pods, but its calls are waiting for a successful test."""
         destination = self._get_destination(endpoint)
-        return destination.needs_test and bool(destination.port.ready) and self._get_age(endpoint) >= 2 * RETEST_SECONDS
+        is_waiting = endpoint in self._failing and self._get_age(endpoint) >= 2 * RETEST_SECONDS
+        return is_waiting and destination.needs_test and bool(destination.port.ready)
 
     def is_refused(self, endpoint: Endpoint) -> bool:
         return endpoint in self._refused and self._get_destination(endpoint).needs_test and self._is_healthy(endpoint)
@@ -85,8 +88,10 @@ class Reachability:
             while self._clock.monotonic() < ends_at:
                 if await self._try_connect(endpoint, timeout):
                     self._connected_at[endpoint] = self._clock.monotonic()
+                    self._failing.discard(endpoint)
                     self._refused.discard(endpoint)
                     return
+                self._failing.add(endpoint)
                 if self._is_healthy(endpoint):
                     timeout = min(2 * timeout, MAX_TRY_SECONDS)
                 else:
@@ -117,4 +122,5 @@ class Reachability:
         """Drop the results for deleted Services, whose addresses Kubernetes reuses."""
         ports = snapshot.captured_ports
         self._connected_at = {endpoint: at for endpoint, at in self._connected_at.items() if endpoint in ports}
+        self._failing = {endpoint for endpoint in self._failing if endpoint in ports}
         self._refused = {endpoint for endpoint in self._refused if endpoint in ports}

@@ -116,8 +116,7 @@ class AdoptChildren:
         async def finish_sending() -> HttpResponse:
             response = await sending
             if response.status == HTTPStatus.ACCEPTED:
-                # If this process dies, only the parent's record shows that a cancellation has children to reach.
-                await jobs.write_queued_report(parent)
+                await jobs.confirm_child(parent, key)
             elif parent.children:  # it was rejected, or has finished
                 parent.children.discard(key)
             return response

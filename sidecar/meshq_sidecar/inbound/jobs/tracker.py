@@ -67,10 +67,12 @@ from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.jobs.history_writer import (
     CANCELLATION_CHECK_SECONDS,
     MAX_UPDATES_PER_WRITE,
+    JobRef,
     JobWriter,
     build_check,
     build_deferral,
     cancel_children,
+    cancel_jobs,
     get_due_ms,
 )
 from meshq.runtime.batcher import BatchedOperation
@@ -161,6 +163,7 @@ class JobTracker:
         self._poller: asyncio.Task[None] | None = None
         self._updates = BatchedOperation(self._execute_batch, MAX_UPDATES_PER_WRITE, self._tasks)
         self._reads = BatchedOperation(self._execute_batch, MAX_UPDATES_PER_WRITE, self._tasks)
+        self._new_children = BatchedOperation(self._confirm_children, MAX_UPDATES_PER_WRITE, self._tasks)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -427,10 +430,17 @@ class JobTracker:
         if job.lease_report and not job.lease_report.has_children:
             self._report(job, replace(job.lease_report, has_children=True))
 
-    async def write_queued_report(self, job: TrackedJob) -> None:
-        """Write the job's latest report now, unless the store is unavailable."""
+    async def confirm_child(self, job: TrackedJob, child: ChildKey) -> None:
+        """Make sure that the job's cancellation reaches an accepted child, even if this process dies now."""
         with suppress(StoreUnavailableError):
-            await self._writer.write_queued(self._service, job.message.sender.name, [job.message.request.id])
+            await self._new_children.submit(job, child)
+
+    async def _confirm_children(self, job: TrackedJob, children: list[ChildKey]) -> None:
+        """Cancel the children if the job is cancelled. A later cancellation finds them, because this writes `has_children`."""
+        reply = await self._check(job.message, job.message.request)
+        if reply.decision is StartDecision.CANCELLED:
+            jobs = [JobRef(id=child.job_id, service=child.service, caller=self._service) for child in children]
+            await cancel_jobs(self._context.store, jobs, CANCELLED_BY_CALLER)
 
     async def _cancel_children(self, job: TrackedJob) -> None:
         job_id = job.message.request.id

@@ -1,6 +1,7 @@
 """Operators see and control the jobs that wait outside their work queue."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -145,7 +146,7 @@ async def test_children_are_cancelled_by_a_purge_of_their_parent_but_not_by_a_fo
     assert (await documents.result(child_id)).status == 410
 
 
-async def test_children_are_cancelled_without_an_instance_of_their_parent_despite_an_unreadable_one(
+async def test_children_are_cancelled_without_an_instance_of_their_parent_despite_failed_reads(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     documents = await harness.start("documents", MESHQ_APP_CONCURRENCY="2")
@@ -161,11 +162,30 @@ async def test_children_are_cancelled_without_an_instance_of_their_parent_despit
         await shop.api(f"DELETE /v1/jobs/{parent_id}")
     get_job = RedisStore.get_job
 
-    async def fail_for_first_parent(store: RedisStore, service: str, caller: str, job_id: str) -> JobRecord | None:
-        if job_id == parent_ids[0]:
+    failures = {parent_ids[0]: math.inf, parent_ids[1]: 1}
+
+    async def get_job_or_fail(store: RedisStore, service: str, caller: str, job_id: str) -> JobRecord | None:
+        if failures.get(job_id):
+            failures[job_id] -= 1
             raise StoreUnavailableError("WRONGTYPE")
         return await get_job(store, service, caller, job_id)
 
-    monkeypatch.setattr(RedisStore, "get_job", fail_for_first_parent)
-    await asyncio.sleep(3)
+    monkeypatch.setattr(RedisStore, "get_job", get_job_or_fail)
+    await asyncio.sleep(5)
+    assert (await harness.control(f"GET /v1/jobs/{child_id}")).json()["state"] == "cancelled"
+
+
+async def test_child_that_follows_its_parents_cancellation_is_cancelled_before_its_sender_can_die(
+    harness: Harness,
+) -> None:
+    documents = await harness.start("documents")
+    shop = await harness.start_client("shop")
+    parent_id = await shop.send("documents")
+    await documents.app.next_request()
+    await shop.api(f"DELETE /v1/jobs/{parent_id}")
+
+    child_id = await documents.send("documents", headers={"Meshq-Parent": parent_id, "Meshq-Delay": "1h"})
+    with harness.faults.outage("store", documents):
+        await documents.kill()
+
     assert (await harness.control(f"GET /v1/jobs/{child_id}")).json()["state"] == "cancelled"

@@ -165,6 +165,15 @@ async def test_new_restriction_applies_while_the_registry_is_down(harness: Harne
         assert (await shop.call()).status == 200
 
 
+async def test_timeout_of_a_slow_app_is_not_blamed_on_the_network(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    orders.app.respond_with(200, after=80)
+
+    response = await shop.call(headers={"Meshq-Timeout": "70s"})
+
+    assert (response.error, b"no test connection" in response.body) == ("deadline", False)
+
+
 async def test_first_call_starts_if_only_a_pod_address_is_reachable(harness: Harness, monkeypatch: Patch) -> None:
     monkeypatch.setattr(membership, "detect_own_address", AsyncMock(return_value="10.244.1.7"))
     shop, _ = await start_shop(harness, monkeypatch)

@@ -13,6 +13,7 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 import asyncio
 import logging
 from collections.abc import Awaitable
+from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 
@@ -59,9 +60,10 @@ class _Permit:
     depth: int
     reservation: str
     action: AllowanceAction
-    """What the next write does. A delayed write therefore cannot restore an earlier state."""
+    """What the next write does. A delayed direct write therefore cannot restore an earlier state."""
     renewed_at: float
     """The monotonic time at which the last successful write began."""
+    was_relayed: bool = False
     is_lost: bool = False
 
 
@@ -222,10 +224,14 @@ class JobLimiter:
         """Free a permit in the background. If Redis is unavailable, retry until the permit would have expired."""
 
         async def release() -> None:
+            is_written = await self._try_write(permit)
+            if permit.was_relayed or not is_written:  # a relayed renewal can arrive after the direct write
+                self._context.tasks.start(self._relay(permit), "relay a permit")
             for _ in range(PERMIT_LEASE_MS // 1000):
-                if await self._write_or_relay(permit):
+                if is_written:
                     return
                 await asyncio.sleep(1)
+                is_written = await self._try_write(permit)
 
         permit.action = AllowanceAction.RELEASE
         self._context.tasks.start(release(), "release a permit")
@@ -235,7 +241,8 @@ class JobLimiter:
             await asyncio.sleep(RENEW_INTERVAL_SECONDS)
             for handle, permit in list(self._permits.items()):
                 self._write_in_background(permit)
-                if self._context.clock.monotonic() >= permit.renewed_at + MAX_UNRENEWED_SECONDS:
+                is_expiring = self._context.clock.monotonic() >= permit.renewed_at + MAX_UNRENEWED_SECONDS
+                if is_expiring and not self._context.broker.state.can_consume:  # an alarm also blocks the relay
                     self._abort(handle, permit)
 
     def _abort(self, handle: DeliveryHandle, permit: _Permit) -> None:
@@ -248,33 +255,34 @@ class JobLimiter:
         if permit.allowances:  # if this fails, the permit is renewed again, or expires
             self._context.tasks.start(self._write_or_relay(permit), "update a permit")
 
-    async def _write_or_relay(self, permit: _Permit) -> bool:
-        """Write a permit, or else send it to the control plane. Return whether Redis itself has responded."""
+    async def _write_or_relay(self, permit: _Permit) -> None:
         started_at = self._context.clock.monotonic()
-        try:
-            await self._write(permit)
-            is_written = True
-        except StoreUnavailableError:
-            is_written = False
-        if is_written or await self._relay(permit):
+        if await self._try_write(permit) or await self._relay(permit):
             permit.renewed_at = max(permit.renewed_at, started_at)
-        return is_written
+
+    async def _try_write(self, permit: _Permit) -> bool:
+        with suppress(StoreUnavailableError):
+            await self._write(permit)
+            return True
+        return False
 
     async def _relay(self, permit: _Permit) -> bool:
-        """Return whether the broker has taken the permit.
+        """Send a permit to the control plane, and return whether the broker has taken it.
 
-        The job then continues whatever becomes of it. If Redis is down for the control plane too, no other job can start.
+        The job then continues. Unless there is a second fault, either the control plane writes the permit, or Redis is down
+        for all, and no other job can start.
         """
         allowances = {item.name: item.concurrency for item in permit.allowances if not item.is_rate}
         if permit.action is AllowanceAction.UNRESERVE or not allowances:
             return False
+        permit.was_relayed = True
         service = self._context.identity.service
         frame = frames.Permit(
             service=service, id=permit.id, action=permit.action.value, allowances=allowances, depth=permit.depth
         )
         publication = Publication(
             exchange=CALLS_EXCHANGE,
-            routing_key=control_plane_lookup_routing_key(service, is_authenticated=self._context.verifies_callers),
+            routing_key=control_plane_lookup_routing_key(service, is_authenticated=False),
             body=encode(frame),
             message_id=permit.id,
             kind="permit",

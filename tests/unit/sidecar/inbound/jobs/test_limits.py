@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
+from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import work_destination
@@ -477,7 +478,7 @@ async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness:
     shop, ocr = await start(harness, {"concurrency": 1}, after=70)
     await send(shop, 1)
     await harness.settle()
-    with harness.faults.outage("store"):
+    with harness.faults.outage("store"), harness.faults.broker_alarm():
         await asyncio.sleep(45.5)
 
     await send(shop, 1)
@@ -499,6 +500,42 @@ async def test_instance_that_alone_lacks_redis_keeps_its_job_and_its_permit(harn
 
         await asyncio.sleep(15)
         assert (cut_off.app.in_flight, len(rival.app.in_flight)) == ([], 1)
+
+
+async def test_late_relayed_renewal_does_not_restore_a_released_permit(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=10)
+    await harness.control_port()
+    await send(shop, 1)
+    await harness.settle()
+    with harness.faults.hold_publishes(ocr, exchange="meshq.calls"):
+        with harness.faults.outage("store", ocr):
+            await asyncio.sleep(4)
+        await asyncio.sleep(7)
+    await harness.settle()
+
+    await send(shop, 1)
+    await asyncio.sleep(1)
+
+    assert len(ocr.app.requests) == 2
+
+
+@pytest.mark.parametrize(("user", "start_count"), [("ocr", 0), ("evil", 1)])
+async def test_control_plane_with_any_user_name_writes_only_a_services_own_permits(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, user: str, start_count: int
+) -> None:
+    monkeypatch.setattr("tests.support.harness.mesh.CONTROL_USER", "admin")
+    shop, ocr = await start(harness, {"concurrency": 1})
+    await harness.control_port()
+    (allowance,) = find_allowances([JobLimit(concurrency=1)], target=b"/", labels="")
+    permit = frames.Permit(service="ocr", id="x", action="renew", allowances={allowance.name: 1}, depth=0)
+    key = topology.control_plane_lookup_routing_key(user, is_authenticated=False)
+    message = Publication(exchange="meshq.calls", routing_key=key, body=encode(permit), message_id="x", kind="permit")
+    await harness.publish_raw(message, user)
+
+    await send(shop, 1)
+    await asyncio.sleep(1)
+
+    assert len(ocr.app.requests) == start_count
 
 
 async def test_instance_that_is_cut_off_aborts_its_job_before_another_takes_the_permit(harness: Harness) -> None:
