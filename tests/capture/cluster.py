@@ -10,6 +10,7 @@ Each comparison runs on a node with kube-proxy's translation, and on one with a 
 
 import asyncio
 import json
+import re
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
@@ -95,8 +96,13 @@ class Pod(Host):
         return sum(float(line.split()[-1]) for line in lines if line.startswith(DELIVERED_METRIC))
 
     def wait_for_redirect(self, ip: str, port: int) -> None:
-        entry = f"{ip} . {port}"
-        wait_for(lambda: entry in self.run("nft", "-n", "list", "ruleset"), TIMEOUT_SECONDS, f"{self.name} has {entry}")
+        # Not preceded by a source port, as in the set of the sidecar's own connections.
+        entry = re.compile(rf"[{{,]\s+{re.escape(ip)} \. {port}\b")
+        wait_for(
+            lambda: entry.search(self.run("nft", "-n", "list", "ruleset")),
+            TIMEOUT_SECONDS,
+            f"{self.name} redirects {ip}",
+        )
 
 
 class Service(NamedTuple):

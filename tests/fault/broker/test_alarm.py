@@ -91,8 +91,10 @@ async def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(no
 
 
 @pytest.mark.long
-async def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
-    """The broker closes the channel with PRECONDITION_FAILED and requeues its deliveries. Consuming resumes."""
+async def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The broker ends the consumer and requeues its deliveries. Consuming resumes."""
+    # From RabbitMQ 4.3, the consumer's own argument overrides the broker's setting.
+    monkeypatch.setattr("meshq.broker.rabbitmq.consumer.CONSUMER_TIMEOUT", ("x-consumer-timeout", 1000))
     limits = (
         "application:set_env(rabbit, consumer_timeout, {}), application:set_env(rabbit, channel_tick_interval, {})."
     )
@@ -106,13 +108,13 @@ async def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> 
             first, second = await deliveries.wait_for_count(2)
             again = (await deliveries.wait_for_count(4))[2:]
             assert [(delivery.body, delivery.redelivered) for delivery in again] == [(b"0", True), (b"1", True)]
-            assert not first.can_settle
-            assert not second.can_settle
-            first.ack()
-            for delivery in again:
-                delivery.ack()
-            third = (await deliveries.wait_until(lambda seen: seen[-1].body == b"2"))[-1]
-            third.ack()
+            first.ack()  # too late, so it must not remove the message
+            second.ack()
+            again[0].requeue()
+            again[1].ack()
+            seen = await deliveries.wait_until(lambda seen: any(each.body == b"0" for each in seen[4:]))
+            next(each for each in seen[4:] if each.body == b"0").ack()
+            await deliveries.wait_until(lambda seen: any(each.body == b"2" for each in seen))
             assert client.state == BrokerState(True, True, "")
     finally:
         node.nodes[0].rabbitmqctl("eval", limits.format(1_800_000, 60_000))
