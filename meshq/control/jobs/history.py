@@ -6,10 +6,12 @@ see all of a service's queues, and so tell that no job without a record is waiti
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from meshq.control.registry_cache import RegistryCache
 from meshq.core.jobs.record import MissedJobs
+from meshq.core.jobs.updates import ARRIVAL_MS
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.interfaces import (
@@ -28,8 +30,6 @@ TRIM_INTERVAL_SECONDS = 10.0
 """At 3,000 submissions a second, a backlog takes 3% of the default Redis in this time."""
 EPOCH_CHECK_SECONDS = 1.0
 CANCELLED_PARENTS_CHECK_SECONDS = 2.0
-ARRIVAL_MS = 60_000
-"""How long after its submission or its due time a job may still be on its way to its queue."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,13 +64,31 @@ class JobHistoryTrimmer:
         while True:
             await asyncio.sleep(EPOCH_CHECK_SECONDS)
             snapshot = self.registry_cache.recovered_snapshot
-            services = snapshot.services if epoch not in ("", snapshot.epoch) else ()
             try:
-                for service in services:  # the callers are unknown, but every search covers a service's own history
-                    await self.store.update_jobs(service, service, {}, lost_until_ms=self.clock.mesh_ms())
-            except StoreUnavailableError:
+                if epoch not in ("", snapshot.epoch):
+                    await self._open_gaps(snapshot.services, delay_seconds=0)  # even if the broker is unavailable
+                    await self._open_gaps(snapshot.services, await self._fetch_longest_delay())
+            except (BrokerUnavailableError, StoreUnavailableError):
                 continue
             epoch = snapshot.epoch
+
+    async def _open_gaps(self, services: Iterable[str], delay_seconds: int) -> None:
+        lost_until_ms = self.clock.mesh_ms() + 1000 * delay_seconds
+        for service in services:  # the callers are unknown, so a cancellation also reads a service's own history
+            await self.store.update_jobs(service, service, {}, lost_until_ms=lost_until_ms)
+
+    async def _fetch_longest_delay(self) -> int:
+        """Return the seconds within which every delayed message is due. All services share the delay queues.
+
+        Raises:
+            BrokerUnavailableError: A delay queue cannot be inspected.
+        """
+        counts = {stats.queue: stats.ready for stats in await self.broker.stats(topology.DELAY_QUEUES)}
+        if not counts or None in counts.values():
+            raise BrokerUnavailableError("cannot inspect the delay queues")
+        # A message waits for 2^i seconds in queue i, and then at most once in each lower queue.
+        delays = [2 ** (level + 1) for level, queue in enumerate(topology.DELAY_QUEUES) if counts.get(queue)]
+        return max(delays, default=0)
 
     async def _may_be_waiting(self, missed: MissedJobs) -> bool:
         """Look at the spools and the queues. A sidecar that has fetched a job without a record extends the gap itself."""

@@ -193,8 +193,10 @@ class JobAdmin:
         parents: list[ListedJob] = []
         namespaces: set[str] = set()
         missed_ms = 0
-        async for page in iter_job_pages(store, query, now_ms):
-            jobs = [job for job in page.jobs if not (job.record.is_finished or job.record.cancelled_by)]
+        # The gap after a data loss is in each service's own history, so the scan must cover all callers.
+        async for page in iter_job_pages(store, query._replace(caller=""), now_ms):
+            matches = [job for job in page.jobs if query.matches_history(job.service, job.caller)]
+            jobs = [job for job in matches if not (job.record.is_finished or job.record.cancelled_by)]
             if not dry_run:
                 await cancel_jobs(store, jobs, CANCELLED_BY_OPERATOR)
                 parents += [job for job in jobs if job.record.has_children]
@@ -203,7 +205,7 @@ class JobAdmin:
             newest_ms = max([newest_ms, *(job.record.created_ms for job in jobs)])
             missed_ms = max(missed_ms, page.gaps.missed_ms)
         if parents:
-            await self._cancel_descendants(parents)
+            missed_ms = max(missed_ms, await self._cancel_descendants(parents))
         return {
             "dryRun": dry_run,
             "jobs": counts.total(),
@@ -213,15 +215,21 @@ class JobAdmin:
             "incomplete": [*describe_gaps(HistoryGaps(missed_ms=missed_ms)), MISSED_JOBS_ADVICE] if missed_ms else [],
         }
 
-    async def _cancel_descendants(self, parents: Sequence[ListedJob]) -> None:
-        """Cancel whole trees in one scan. A sidecar stops at a finished child, and a service may have no sidecar."""
+    async def _cancel_descendants(self, parents: Sequence[ListedJob]) -> int:
+        """Cancel whole trees in one scan, and return its `HistoryGaps.missed_ms`.
+
+        A sidecar stops at a finished child, and a service may have no sidecar.
+        """
         store = self.get_store()
         roots = {job.record.root or job.id for job in parents}
         candidates: list[ListedJob] = []
+        missed_ms = 0
         async for page in iter_job_pages(store, JobQuery(is_child=True), self.clock.mesh_ms()):
+            missed_ms = max(missed_ms, page.gaps.missed_ms)
             candidates += [child for child in page.jobs if child.record.root in roots]
         unfinished = [child for _, child in _find_descendants(parents, candidates) if not child.record.is_finished]
         await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
+        return missed_ms
 
     async def describe_result(self, job: ListedJob) -> dict[str, Any]:
         """Return the JSON of a job's result. The response headers are left out, because they may hold credentials.

@@ -489,8 +489,8 @@ def describe_gaps(gaps: HistoryGaps) -> list[str]:
         )
     if missed_at := format_unix_ms(gaps.missed_ms):
         notices.append(
-            f"Jobs created up to {missed_at} may be missing or show an old state: Redis was unavailable, or had no "
-            "room for their records. Their delivery was not affected."
+            f"Jobs created or due up to {missed_at} may be missing or show an old state: Redis was unavailable, lost "
+            "data, or had no room for their records. Their delivery was not affected."
         )
     return notices
 

@@ -39,6 +39,8 @@ CLOCK_TOLERANCE_MS = 1000
 
 A submission that is dated up to this long before a job's failure still counts as made after it, and restarts the job.
 """
+ARRIVAL_MS = 60_000
+"""How long after a job's submission or due time its message or its `Accept` may still be on the way."""
 KEY_TTL_MS = round(KEY_TTL_SECONDS * 1000)
 MAX_MISSES = 16
 """The number of `Miss` commands in a row that make a job unknown."""
@@ -186,6 +188,8 @@ class Defer(_MessageCommand, frozen=True, kw_only=True):
 
 class Read(_Command, frozen=True):
     """The writer has the job's message. It only resets the misses, and reveals a cancellation."""
+
+    created_ms: int
 
 
 class Miss(_Command, frozen=True):

@@ -17,6 +17,7 @@ from meshq.core.jobs.record import (
     JobRecord,
 )
 from meshq.core.jobs.updates import (
+    ARRIVAL_MS,
     CLOCK_TOLERANCE_MS,
     JOB_LEASE_MS,
     KEY_TTL_MS,
@@ -62,6 +63,7 @@ def build_job_prelude() -> str:
     """
     fields = JobRecord.__struct_fields__
     constants = {name.upper(): index for index, name in enumerate(fields, start=1)} | {
+        "ARRIVAL_MS": ARRIVAL_MS,
         "CANCELLED_BY_CALLER": json.dumps(CANCELLED_BY_CALLER),
         "CHANGE_TAG_LENGTH": CHANGE_TAG_LENGTH,
         "MAX_CHANGE_ENTRIES": MAX_CHANGE_ENTRIES,

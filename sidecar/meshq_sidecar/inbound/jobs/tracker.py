@@ -97,7 +97,6 @@ _NO_LEASE = 0
 """The `lease_until_ms` with which a report gives up the record's lease."""
 _NO_STATUS = 0
 """The `status` of an attempt that has produced no HTTP response."""
-_READ = Read()
 
 
 class ChildKey(NamedTuple):
@@ -408,7 +407,7 @@ class JobTracker:
 
     def reset_misses(self, message: Message) -> None:
         """Record in the background that a job's message exists, so that its caller does not consider it lost."""
-        self._reads.submit(message.sender.name, _Command(message.request.id, _READ))
+        self._reads.submit(message.sender.name, _build_read(message.request))
 
     def find_running(self, job_id: str) -> TrackedJob | None:
         return next(
@@ -654,7 +653,7 @@ class JobTracker:
         # Skip the jobs that have only just arrived: their `Acquire` reveals a cancellation without an extra read.
         cutoff = self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
         jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
-        reads = {job: _Command(job.message.request.id, _READ) for job in jobs}
+        reads = {job: _build_read(job.message.request) for job in jobs}
         await asyncio.gather(*[self._reads.submit(job.message.sender.name, read) for job, read in reads.items()])
         cancelled_jobs = [job for job, read in reads.items() if read.reply is not None]
         await asyncio.gather(*map(self._interrupt_if_cancelled, cancelled_jobs))
@@ -711,3 +710,7 @@ def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None
         return None
     cause = parse_cause(outcome.headers) if isinstance(outcome, HttpResponse) else None
     return "" if cause is None else truncate_middle(cause.summary, MAX_CAUSE_BYTES)
+
+
+def _build_read(request: Request) -> _Command:
+    return _Command(request.id, Read(created_ms=request.durable.accepted_ms))

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from meshq.control.api.authorization import ApiAccessRules
-from meshq.control.jobs.history import ARRIVAL_MS, TRIM_INTERVAL_SECONDS
+from meshq.control.jobs.history import TRIM_INTERVAL_SECONDS
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.record import JobState
-from meshq.core.jobs.updates import Accept, Report
+from meshq.core.jobs.updates import ARRIVAL_MS, Accept, Report
 from tests.support.harness import Harness
 
 RUNNING: dict[str, Any] = {"state": JobState.RUNNING, "instance": "ocr-1", "version": "1.2.0", "attempt": 1}
@@ -254,18 +254,46 @@ async def test_cancellation_fails_while_a_job_without_a_record_is_prefetched(har
     assert (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).code == 1
 
 
-async def test_cancellation_fails_after_redis_has_lost_the_records_of_waiting_jobs(harness: Harness) -> None:
-    ocr = await harness.start("ocr")
-    await ocr.api("POST /v1/self/pause", json={})
-    await (await harness.start_client("shop")).send("ocr")
+async def lose_redis_data(harness: Harness) -> None:
+    """Lose the data, and wait until the gap of a service without waiting jobs has closed."""
     await harness.control_port()
     await asyncio.sleep(5)
-
     harness.faults.lose_store_data()
     harness.faults.lose_registry_data()
     await asyncio.sleep(ARRIVAL_MS / 1000 + 3 * TRIM_INTERVAL_SECONDS)
 
-    assert (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).code == 1
+
+@pytest.mark.parametrize(
+    ("is_paused", "headers", "exit_code"),
+    [(True, {}, 1), (False, {"Meshq-Key": "document-7"}, 1), (False, {"Meshq-Delay": "1h"}, 1), (False, {}, 0)],
+    ids=["queued", "prefetched", "delayed", "running"],
+)
+async def test_cancellation_fails_after_redis_has_lost_the_record_of_a_waiting_job(
+    harness: Harness, is_paused: bool, headers: dict[str, str], exit_code: int
+) -> None:
+    ocr = await harness.start("ocr", MESHQ_ORDERED="1", MESHQ_APP_CONCURRENCY="2")
+    shop = await harness.start_client("shop")
+    if is_paused:
+        await ocr.api("POST /v1/self/pause", json={})
+    for _ in range(2):
+        await shop.send("ocr", headers=headers)
+
+    await lose_redis_data(harness)
+
+    assert (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).code == exit_code
+
+
+async def test_cancellation_of_a_tree_fails_after_redis_has_lost_the_record_of_a_child(harness: Harness) -> None:
+    await (await harness.start("ocr")).api("POST /v1/self/pause", json={})
+    book = await harness.start("book")
+    parent_id = await (await harness.start_client("shop")).send("book")
+    await book.app.next_request()
+    await book.send("ocr", headers={"Meshq-Parent": parent_id})
+
+    await lose_redis_data(harness)
+
+    assert (await harness.cli("jobs", "cancel", f"--parent={parent_id}", "--yes")).code == 1
+    assert (await harness.cli("jobs", "cancel", "--service=book", "--yes")).code == 1
 
 
 async def test_cancellation_rejects_a_cutoff_that_is_not_from_a_preview(harness: Harness) -> None:

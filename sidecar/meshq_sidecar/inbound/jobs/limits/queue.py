@@ -272,4 +272,5 @@ class HeldQueue:
         if move.delay_seconds and message.reply_to:  # the record does not show this delay, so the job could seem lost
             with suppress(StoreUnavailableError):
                 service = self._context.identity.service
-                await self._context.store.update_jobs(service, message.sender.name, {request.id: Read()})
+                read = Read(created_ms=request.durable.accepted_ms)
+                await self._context.store.update_jobs(service, message.sender.name, {request.id: read})
