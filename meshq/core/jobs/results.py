@@ -23,8 +23,6 @@ from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Res
 from meshq.core.protocol.message_codec import decode
 from meshq.core.protocol.wire import DecodeError
 
-MAX_PENDING_SECONDS = 14 * 24 * 3600.0
-"""How long after its submission a job can still end. It exceeds the longest delivery delay plus all retries."""
 MAX_ERROR_BYTES = 300
 """The size of the error text in a failed job's record."""
 MAX_PARSED_ERROR_BYTES = 16 * 1024
