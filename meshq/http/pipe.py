@@ -75,6 +75,12 @@ class Pipe(asyncio.BufferedProtocol, MeteredConnection):
             self._input_event.clear()
             await self._input_event.wait()
 
+    async def wait_until_reset(self) -> None:
+        """Wait for the peer to reset the connection, which is noticed only while reading is not paused."""
+        while not self._is_reset:
+            self._input_event.clear()
+            await self._input_event.wait()
+
     def set_upstream(self, upstream: "Pipe") -> None:
         """Let the server count the pipe to which this client's bytes go as a part of this one."""
         self._upstream = upstream

@@ -14,6 +14,7 @@ from meshq.core.registry.capture import CaptureCaller
 from meshq.core.registry.load_reports import LoadReport
 from meshq.http.connection import HTTP2_PREFACE
 from meshq.http.http2.client import Http2Client
+from meshq.http.sockets import set_reset_on_close
 from tests.support.harness import Harness, Pod, Response, grpc
 from tests.support.harness.capture import FROM_OUTSIDE, Shop
 from tests.support.harness.http import fetch
@@ -97,6 +98,24 @@ async def test_header_lifts_the_limit_neither_for_its_request_nor_for_the_next(
         assert orders.app.in_flight == [running]
         running.respond()
         (await orders.app.next_request()).respond()
+    writer.close()
+
+
+async def test_connection_that_the_app_authenticates_with_ntlm_bypasses_the_limit(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    reader, writer = await asyncio.open_connection(HOST, HTTP_PORT)
+    writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM first\r\n\r\n")
+    (await orders.app.next_request()).respond(401, headers={"WWW-Authenticate": "NTLM challenge"})
+    await reader.readuntil(b"\r\n\r\n")
+    send(harness)
+    await orders.app.next_request()
+
+    writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM second\r\n\r\n")
+    await asyncio.sleep(1)
+
+    assert len(orders.app.in_flight) == 2
     writer.close()
 
 
@@ -463,6 +482,36 @@ async def test_verbatim_request_is_forgotten_when_its_client_disconnects(
     await asyncio.sleep(1)
 
     assert orders.app.requests == [running]
+
+
+async def test_reset_reaches_the_app_although_bytes_follow_a_verbatim_request(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    _, writer = await asyncio.open_connection(HOST, HTTP_PORT)
+    writer.write(b"GET /poll HTTP/1.1\r\nHost: a\r\nUpgrade: x\r\n\r\nX")
+    await orders.app.next_request()
+    send(harness, "POST /next")
+
+    set_reset_on_close(writer.transport, is_enabled=True)
+    writer.transport.abort()
+    await asyncio.sleep(1)
+
+    assert [request.target for request in orders.app.requests] == ["/poll", "/next"]
+
+
+async def test_invalid_http2_preface_never_reaches_an_app_that_would_wait_for_its_end(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    orders.app.stop()
+    silent_app = await asyncio.get_running_loop().create_server(asyncio.Protocol, POD_IP, HTTP_PORT)
+
+    async with AsyncExitStack() as clients:
+        clients.callback(silent_app.close)
+        reader = await connect(clients, b"PRI * HTTP/2.0\r\n\r\nX")
+
+        assert (await asyncio.wait_for(reader.readline(), timeout=1)).startswith(b"HTTP/1.1 505")
 
 
 @pytest.mark.parametrize(
