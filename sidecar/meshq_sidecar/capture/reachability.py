@@ -92,9 +92,8 @@ class Reachability:
                     self._refused.discard(endpoint)
                     return
                 self._failing.add(endpoint)
-                if self._is_healthy(endpoint):
-                    timeout = min(2 * timeout, MAX_TRY_SECONDS)
-                else:
+                timeout = min(2 * timeout, MAX_TRY_SECONDS)
+                if not self._is_healthy(endpoint):
                     is_conclusive = False
                     self._refused.discard(endpoint)
                 await asyncio.sleep(TRY_SECONDS)
