@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http.messages import HttpResponse, get_error_code
+from meshq.core.http.messages import HttpResponse, get_error_code, get_header
 from meshq.core.jobs.ids import make_nonce
 from meshq.core.jobs.results import make_job_id
 from meshq.core.protocol.call import Call, JobOptions, get_server_wait_seconds, without_headers_and_body
@@ -333,9 +333,8 @@ class Caller:
         random_token = self.sender.random_bytes(16).hex()
         proof = random_token
         submission = ""
-        # A shared ID depends on the body's hash, which is not known yet for a streamed body.
-        if call.stream is None and call.idempotency_key is not None:
-            unidentified = OutboundCall(id="", call=call, route=route, started_at=0.0)
+        if call.idempotency_key is not None and (content := _identify_content(call)) is not None:
+            unidentified = OutboundCall(id="", call=replace(call, body=content), route=route, started_at=0.0)
             request = build_job_request(unidentified, job, caller, now_ms=0)
             if should_deduplicate(request):
                 submission = random_token
@@ -390,3 +389,16 @@ class Caller:
 def _names_queue(address: Address) -> bool:
     """Return whether a call can be sent without its service's routes. The receiver then enforces `allow`."""
     return address.selector is not None and address.selector.major is not None
+
+
+def _identify_content(call: Call) -> bytes | None:
+    """Return the bytes that represent a job's body in its ID, or None if they are unknown.
+
+    A streamed body is stored under the job's ID, so it is read too late for that. Only the caller chooses its jobs' IDs,
+    so its digest needs no verification.
+    """
+    if call.stream is None:
+        return call.body or b""
+    if call.key_generated:  # the SDK generates another key for another body
+        return b""
+    return get_header(call.headers, b"content-digest")

@@ -108,6 +108,42 @@ async def test_retried_handler_does_not_repeat_a_message_whatever_the_type_of_it
     assert received == [content, b"other"]
 
 
+@pytest.mark.parametrize(
+    ("body", "key", "fails"),
+    [(SMALL, None, False), (LARGE, None, False), (LARGE, "page-1", False), (LARGE, None, True)],
+    ids=["small request", "large request", "own key", "failure"],
+)
+async def test_retried_parent_gets_the_outcome_of_a_child_with_large_bodies(
+    mesh: TestMesh, body: bytes, key: str | None, fails: bool
+) -> None:
+    parent, child, received, outcomes = Service("parent"), Service("child"), list[bytes](), list[object]()
+
+    @child.post("/")
+    async def convert(data: bytes) -> bytes:
+        received.append(data)
+        if fails:
+            raise HTTPException(422)
+        return LARGE
+
+    @parent.post("/")
+    async def process(ctx: Context) -> None:
+        job = await ctx.mesh.send("child", "POST /", io.BytesIO(body), idempotency_key=key, returns=bytes)
+        await asyncio.sleep(1)  # so that a repeated message has reached the child's sidecar
+        try:
+            outcomes.append(await job.result())
+        except AppError as error:
+            outcomes.append(error.status)
+        if ctx.attempt == 1:
+            ctx.retry()
+
+    await mesh.serve(child, settings=SETTINGS)
+    await mesh.serve(parent, settings=SETTINGS)
+    await (await mesh.client("shop").send("parent", "POST /")).result()
+
+    assert len(received) == 1
+    assert outcomes == [422 if fails else LARGE] * 2
+
+
 async def test_retry_repeats_no_call_that_overlapped_while_its_file_was_read(mesh: TestMesh) -> None:
     parent, child, received = Service("parent"), Service("child"), list[bytes]()
 

@@ -21,7 +21,7 @@ again.
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
@@ -175,6 +175,7 @@ class IdempotencyGuard:
         subscriber: str = "",
         is_long_job: bool = False,
         on_wait: Callable[[], None] = noop,
+        has_result: Callable[[], Awaitable[bool]] | None = None,
     ) -> AcquireResult:
         """Acquire the request's idempotency key. For a request-reply call, this takes at most one lease period.
 
@@ -186,6 +187,7 @@ class IdempotencyGuard:
             is_long_job: Whether to give up, with `unavailable`, once the key's current owner is known to be alive.
                 Otherwise the message would occupy the prefetch for as long as that job runs.
             on_wait: Called before each wait for another message that has the key.
+            has_result: Returns whether a job's sender can still read its result, even if the key has no response.
 
         Raises:
             StoreUnavailableError: The store is unavailable or full.
@@ -205,6 +207,8 @@ class IdempotencyGuard:
             result = self._to_acquire_result(await self._wait_for_key(token, on_wait), token)
             # Follow the chain of derived keys, past each one that was completed without a usable response.
             while request.key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
+                if has_result is not None and await has_result():
+                    break
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
                 result = self._to_acquire_result(await self._wait_for_key(token, on_wait), token)

@@ -7,6 +7,7 @@ and returns the resulting `Attempt`.
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from meshq.core.delivery.decisions import Completion
 from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.delivery.timeouts import LONG_JOB_SECONDS
 from meshq.core.errors import Problem, ProblemError
+from meshq.core.jobs.record import JobState
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
@@ -62,6 +64,7 @@ async def _run_with_key(
         source.subscriber,
         is_long_job,
         on_wait=make_way,
+        has_result=partial(_has_result, context, message) if source.holds_jobs else None,
     )
     if isinstance(result, Problem):
         raise ProblemError(result)
@@ -81,3 +84,9 @@ async def _run_with_key(
     else:  # store the response before the sender gets it, so that a resubmission finds it
         await guard.complete(result.token, attempt.outcome, message.handle.delivery)
     return attempt
+
+
+async def _has_result(context: InboundContext, message: Message) -> bool:
+    """A result in the object store is too large to be its key's stored response as well."""
+    record, result = await context.store.get_result(context.identity.service, message.sender.name, message.request.id)
+    return record is not None and record.state == JobState.SUCCEEDED and result is not None
