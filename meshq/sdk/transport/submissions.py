@@ -22,14 +22,27 @@ MAX_SUBMISSIONS = 256
 """How many submissions of one line are in progress at a time. More do not make the broker's confirms any faster."""
 MAX_SUBMISSION_BYTES = 16 * 2**20
 """No further submission of a line starts while the bodies of those in progress have this size."""
+MAX_TOTAL_SUBMISSIONS = 2048
+"""Half of the requests that a link carries at a time, so that calls do not wait behind several batches."""
+MAX_TOTAL_SUBMISSION_BYTES = 64 * 2**20
+"""Half of what the sidecar accepts while it waits for the broker's confirms."""
 MAX_OUTAGE_SECONDS = 45.0
 """How long submissions wait while all those before them fail. Otherwise each `MAX_SUBMISSIONS` would wait in turn."""
+
+
+@dataclass(slots=True)
+class _Totals:
+    """The submissions in progress in all lines."""
+
+    count: int = 0
+    size_bytes: int = 0
 
 
 @dataclass(slots=True)
 class _Line:
     """The submissions to one destination. Times are those of the event loop."""
 
+    totals: _Totals
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Keeps the waiting submissions in order. Its holder is the next to start."""
     room_event: asyncio.Event = field(default_factory=asyncio.Event)
@@ -43,7 +56,13 @@ class _Line:
 
     @property
     def is_full(self) -> bool:
-        return self.started_count >= MAX_SUBMISSIONS or self.started_bytes >= MAX_SUBMISSION_BYTES
+        """An idle line is never full, so it waits only for its own submissions, however busy the others are."""
+        if not self.started_count:
+            return False
+        is_client_full = (
+            self.totals.count >= MAX_TOTAL_SUBMISSIONS or self.totals.size_bytes >= MAX_TOTAL_SUBMISSION_BYTES
+        )
+        return is_client_full or self.started_count >= MAX_SUBMISSIONS or self.started_bytes >= MAX_SUBMISSION_BYTES
 
 
 @dataclass(slots=True)
@@ -57,6 +76,7 @@ class Submission:
         """Count the memory that the body needs. Call this before the next `await`, when another submission may start."""
         self.size_bytes = body.estimate_memory_bytes() if isinstance(body, Upload) else len(body or b"")
         self.line.started_bytes += self.size_bytes
+        self.line.totals.size_bytes += self.size_bytes
 
 
 class Submissions:
@@ -65,6 +85,7 @@ class Submissions:
     def __init__(self, closing_event: asyncio.Event) -> None:
         self._closing_event = closing_event
         self._lines: dict[tuple[str, str], _Line] = {}
+        self._totals = _Totals()
 
     @asynccontextmanager
     async def take_turn(self, destination: str, options: OrderedOptions) -> AsyncIterator[Submission]:
@@ -80,7 +101,7 @@ class Submissions:
         line_key = (destination, priority or "normal")
         line = self._lines.get(line_key)
         if line is None:
-            line = _Line()
+            line = _Line(self._totals)
             self._lines[line_key] = line
         is_anyone_waiting = line.member_count > line.started_count
         line.member_count += 1
@@ -91,6 +112,7 @@ class Submissions:
                 raise mesh_closed_error()
             submission = Submission(line)
             line.started_count += 1
+            self._totals.count += 1
             try:
                 yield submission
             except MeshError as error:
@@ -103,6 +125,8 @@ class Submissions:
             finally:
                 line.started_count -= 1
                 line.started_bytes -= submission.size_bytes
+                self._totals.count -= 1
+                self._totals.size_bytes -= submission.size_bytes
                 line.room_event.set()
         finally:
             line.member_count -= 1

@@ -58,6 +58,22 @@ async def test_waiting_job_is_not_read_ends_at_its_deadline_and_delays_no_other_
     await harness.until(lambda: len(orders.app.requests) == 1)
 
 
+async def test_bursts_for_many_services_share_one_limit(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(submissions, "MAX_TOTAL_SUBMISSIONS", 1)
+    services = ("orders", "emails")
+    for service in services:
+        await harness.start(service)
+    shop = await harness.start_client("shop")
+    mesh = shop.sdk()
+
+    with harness.faults.hold_publishes(shop) as fault:
+        burst = asyncio.gather(*(mesh.send(service, "POST /") for service in services * 5))
+        await asyncio.sleep(1)
+        assert len(fault.held) == len(services)
+
+    await burst
+
+
 async def test_burst_for_a_full_backlog_is_rejected(harness: Harness) -> None:
     await harness.start("orders")
     mesh = (await harness.start_client("shop")).sdk()
