@@ -43,11 +43,20 @@ class AckRecordingBroker(ScriptedBroker):
         (400, 400, 100, "", [100]),
         (400, 400, 3, "stops", [3]),
         (400, 400, 3, "in order", [1, 2, 3]),
+        (400, 400, 3, "urgent", [1, 2, 3]),
         (400, 203, 4, "", [4]),
         (400, 100, 3, "", [1, 2, 3]),
         (64, 64, 3, "", [1, 2, 3]),
     ],
-    ids=["a backlog", "it stops", "an ordered queue", "its work runs low", "no backlog", "a small prefetch"],
+    ids=[
+        "a backlog",
+        "it stops",
+        "an ordered queue",
+        "no job record",
+        "its work runs low",
+        "no backlog",
+        "a small prefetch",
+    ],
 )
 async def test_acks_are_batched_only_while_backlog_is_large(
     monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, mode: str, frames: list[int]
@@ -66,7 +75,7 @@ async def test_acks_are_batched_only_while_backlog_is_large(
                     RawDelivery(tag=tag, redelivered=False, exchange=b"", routing_key=b"", header=bytes(14), body=b"")
                 )
             for delivery in deliveries[:handled]:
-                delivery.ack()
+                delivery.ack(is_urgent=mode == "urgent")
                 await channel.call(channel.pika_channel.basic_qos, prefetch_count=prefetch)  # lets the event loop run
             if mode == "stops":
                 consumer.stop()
