@@ -90,7 +90,7 @@ class MirrorJob:
     async def _send_copy(self, message: DurableMessage) -> None:
         sender = self._sender
         topic = message.mirror_topic
-        delay = message.request.durable.delay_seconds
+        delay = message.request.durable_options.delay_seconds
         copy = build_mirror_request(message.request, sender.random_bytes(16).hex())
         destination = work_destination(topic, copy.key, delay)
         can_send = sender.check_destination(message.service, destination) is None
@@ -133,6 +133,6 @@ def build_mirror_request(request: Request, message_id: str) -> Request:
     if not request.is_durable:
         return copy.with_delivery(needs_grant=False, accepts_stream=False)
     if request.deadline_ms is None:
-        ttl_ms = request.durable.delay_seconds * 1000 + DURABLE_MIRROR_TTL_MS
-        copy = replace(copy, deadline_ms=request.durable.accepted_ms + ttl_ms, remaining_ms=ttl_ms)
+        ttl_ms = request.durable_options.delay_seconds * 1000 + DURABLE_MIRROR_TTL_MS
+        copy = replace(copy, deadline_ms=request.durable_options.accepted_ms + ttl_ms, remaining_ms=ttl_ms)
     return copy.with_delivery(callback=b"", reply_copy_to="", submission="", proof="")

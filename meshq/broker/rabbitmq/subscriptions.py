@@ -20,7 +20,7 @@ from pika.spec import INTERNAL_ERROR
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.consumer import ChannelConsumer
-from meshq.broker.rabbitmq.placeholder import needs_placeholder
+from meshq.broker.rabbitmq.placeholder_consumer import needs_placeholder
 from meshq.broker.rabbitmq.reconnect import CLOSE_TIMEOUT_SECONDS, close_gracefully
 from meshq.broker.rabbitmq.topology import TopologyDeclarer, describe_channel_error, parse_rabbitmq_version
 from meshq.core.delivery.timeouts import ConsumerTimeoutScope

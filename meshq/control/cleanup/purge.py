@@ -291,7 +291,7 @@ class Purge:
         genuine_requests = list[Request]()
         for delivery in deliveries:
             request = _decode_request(delivery)
-            if request is not None and request.is_durable and request.durable.accepted_ms > self.started_ms:
+            if request is not None and request.is_durable and request.durable_options.accepted_ms > self.started_ms:
                 continue
             old_deliveries.append(delivery)
             if request is not None and self._is_genuine(request, delivery):

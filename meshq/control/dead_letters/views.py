@@ -181,7 +181,7 @@ def _request_fields(request: Request) -> dict[str, Any]:
         "key": request.key or None,
         "claimedCaller": format_service(request.caller) or None,
         "selector": request.selector or None,
-        "acceptedAt": format_unix_ms(request.durable.accepted_ms) if request.is_durable else None,
+        "acceptedAt": format_unix_ms(request.durable_options.accepted_ms) if request.is_durable else None,
         "deadline": format_unix_ms(request.deadline_ms),
         "replays": request.replays,
         "idempotencyKey": _decode_for_display(get_header(request.headers, b"idempotency-key") or b""),

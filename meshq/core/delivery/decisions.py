@@ -297,7 +297,7 @@ def _decide_after_response(
     retry = replace(request, attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
     requested_delay = _get_retry_after(response, now_ms)
     if is_deferral(request, response, now_ms) and not request.mirrored:
-        durable = request.durable
+        durable = request.durable_options
         retry = replace(retry, selector_misses=0).with_delivery(
             deferrals=durable.deferrals + 1, first_deferred_ms=durable.first_deferred_ms or now_ms
         )
@@ -323,7 +323,7 @@ def is_deferral(request: Request, outcome: HttpResponse | RequestFailure, now_ms
 
 def may_defer(request: Request, now_ms: int) -> bool:
     """Return whether a durable message may still be postponed without using an attempt."""
-    first_deferred_ms = request.durable.first_deferred_ms or now_ms
+    first_deferred_ms = request.durable_options.first_deferred_ms or now_ms
     return now_ms - first_deferred_ms < MAX_DEFERRED_MS
 
 

@@ -119,7 +119,7 @@ _Entry = SendEntry | AttemptEntry | StreamEntry | EventEntry
 def get_sent_ms(request: Request) -> int | None:
     """Return the mesh time at which the request was first sent, or None if it cannot be derived."""
     if request.is_durable:
-        return request.durable.accepted_ms
+        return request.durable_options.accepted_ms
     if request.deadline_ms is None or request.remaining_ms is None:
         return request.call.sent_ms
     return request.deadline_ms - request.remaining_ms

@@ -114,7 +114,7 @@ def _build_allowances(limit: JobLimit, value: str) -> list[Allowance]:
 
 
 def get_depth(job: Request) -> int:
-    lineage = job.durable.lineage
+    lineage = job.durable_options.lineage
     return 0 if lineage is None else lineage.depth
 
 

@@ -233,7 +233,7 @@ def derive_child_submission(parent: Request, submission: str) -> str:
     Its first digits are the same in all of the parent's attempts, so a retry gets the child's outcome, even a failure.
     A replay of the parent changes them, and so restarts a failed child.
     """
-    run = blake2s(f"{parent.id} {parent.durable.submission} {parent.replays}".encode()).hexdigest()
+    run = blake2s(f"{parent.id} {parent.durable_options.submission} {parent.replays}".encode()).hexdigest()
     return run[:RUN_DIGITS] + submission[RUN_DIGITS:]
 
 

@@ -94,7 +94,7 @@ def make_result(
             blob=blob,
         )
     result = replace(result, failure_reason=reason, traceparent=_get_traceparent(request))
-    if callback := request.durable.callback:
+    if callback := request.durable_options.callback:
         tracestate = _join_trace_list(request, b"tracestate")
         result = replace(
             result, callback=callback, tracestate=tracestate, baggage=_join_trace_list(request, b"baggage")

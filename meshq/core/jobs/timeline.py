@@ -62,10 +62,6 @@ class RecordedAttempt(NamedTuple):
     """The app's HTTP status, or 0."""
     child_waits: list[RecordedWait]
 
-    @property
-    def child_wait_ms(self) -> int:
-        return sum(wait.waited_ms for wait in self.child_waits)
-
 
 _NUMBER = "([0-9]{1,15})"
 _WAIT_REGEX = re.compile(f"{_NUMBER}(?:-{_NUMBER}-{_NUMBER})?")

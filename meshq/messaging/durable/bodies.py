@@ -64,7 +64,7 @@ class StoreLargeBody:
         key = make_job_blob_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
         # Submissions with the same idempotency key share a job ID. Each gets its own object, so that deleting one body
         # does not affect the others.
-        if message.request.durable.submission:
-            key = key._replace(token=message.request.durable.submission)
+        if message.request.durable_options.submission:
+            key = key._replace(token=message.request.durable_options.submission)
         # The suffix marks an object that the mirrored copy of the job needs too.
         return key._replace(token=key.token + MIRRORED_SUFFIX) if message.mirror_topic else key

@@ -36,7 +36,11 @@ class RequireQueue:
         self._cache: dict[str, _Lookup] = {}
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        return self._send_if_queue_exists(inner, message) if message.request.durable.delay_seconds else inner(message)
+        return (
+            self._send_if_queue_exists(inner, message)
+            if message.request.durable_options.delay_seconds
+            else inner(message)
+        )
 
     async def _send_if_queue_exists(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
         if not await self.exists(message.topic, message.request.key):

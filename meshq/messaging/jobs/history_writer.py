@@ -166,17 +166,17 @@ class JobWriter:
 
 def get_due_ms(request: Request) -> int:
     """Return the mesh time at which a job's requested delay ends, or 0 if it has none."""
-    delay_ms = request.durable.delay_seconds * 1000
-    return request.durable.accepted_ms + delay_ms if delay_ms else 0
+    delay_ms = request.durable_options.delay_seconds * 1000
+    return request.durable_options.accepted_ms + delay_ms if delay_ms else 0
 
 
 def build_acceptance(request: Request, topic: str) -> Accept:
     """Return the caller's update for a job that it has sent to `topic`."""
-    lineage = request.durable.lineage
+    lineage = request.durable_options.lineage
     return Accept(
-        created_ms=request.durable.accepted_ms,
-        labels=request.durable.labels,
-        submission=request.durable.submission,
+        created_ms=request.durable_options.accepted_ms,
+        labels=request.durable_options.labels,
+        submission=request.durable_options.submission,
         path=get_job_path(request.target),
         major=get_topic_major(topic),
         is_unversioned=request.unversioned,
@@ -188,16 +188,16 @@ def build_acceptance(request: Request, topic: str) -> Accept:
 
 def build_deferral(request: Request, queue: str, limit: str) -> Defer:
     """Return the update for a job from the work queue `queue` that waits for the limit with the description `limit`."""
-    lineage = request.durable.lineage
+    lineage = request.durable_options.lineage
     return Defer(
         limit=limit,
-        created_ms=request.durable.accepted_ms,
+        created_ms=request.durable_options.accepted_ms,
         path=get_job_path(request.target),
-        submission=request.durable.submission,
+        submission=request.durable_options.submission,
         replays=request.replays,
         major=parse_job_major(queue) if parse_job_service(queue) else NO_MAJOR,
         attempt=request.attempt,
-        labels=request.durable.labels,
+        labels=request.durable_options.labels,
         root="" if lineage is None else lineage.root,
         parent="" if lineage is None else lineage.parent,
     )
@@ -206,8 +206,8 @@ def build_deferral(request: Request, queue: str, limit: str) -> Defer:
 def build_check(request: Request, holder: str = "") -> Check:
     """Return the command that asks whether the process `holder` could start a job with this message."""
     return Check(
-        created_ms=request.durable.accepted_ms,
-        submission=request.durable.submission,
+        created_ms=request.durable_options.accepted_ms,
+        submission=request.durable_options.submission,
         replays=request.replays,
         holder=holder,
         attempt=request.attempt,
@@ -334,8 +334,8 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
             updates[request.caller, message_counts[request.id]][request.id] = Report(
                 state=JobState.CANCELLED,
                 overrides_lease=True,
-                created_ms=request.durable.accepted_ms,
-                submission=request.durable.submission,
+                created_ms=request.durable_options.accepted_ms,
+                submission=request.durable_options.submission,
                 replays=request.replays,
                 path=get_job_path(request.target),
             )

@@ -28,7 +28,7 @@ async def _send_and_replace(store: Store, inner: SendDurable, message: DurableMe
         return acceptance
     request = message.request
     path, _, _ = request.target.partition(b"?")
-    delay_ms = 1000 * request.durable.delay_seconds
+    delay_ms = 1000 * request.durable_options.delay_seconds
     command = Replace(
         **asdict(build_acceptance(request, message.topic)),
         unique_key=hash_parts(request.method.encode(), path, message.unique_key.encode()),

@@ -269,13 +269,13 @@ class AppClient:
             mesh_headers.append((b"Meshq-Deadline", b"%d" % request.deadline_ms))
         if request.is_durable:
             mesh_headers.append((b"Meshq-Durable", b"1"))
-            if labels := request.durable.labels:
+            if labels := request.durable_options.labels:
                 # Not Meshq-Label, which would fail the calls of an app that forwards its headers. The JSON is printable
                 # ASCII, so every framework decodes it alike, and a crafted message cannot inject a header.
                 mesh_headers.append((b"Meshq-Job-Labels", json.dumps(split_labels(labels)).encode()))
-            if scheduled_ms := request.durable.scheduled_ms:
+            if scheduled_ms := request.durable_options.scheduled_ms:
                 mesh_headers.append((b"Meshq-Scheduled-At", b"%d" % scheduled_ms))
-            if fresh_replay_ms := request.durable.fresh_replay_ms:
+            if fresh_replay_ms := request.durable_options.fresh_replay_ms:
                 mesh_headers.append((b"Meshq-Fresh-Replay", b"%d" % fresh_replay_ms))
         if request.retry_state:
             mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))

@@ -290,9 +290,9 @@ class OutboundProxy:
     def _inherit_fresh_replay(self, call: Call, options: JobOptions) -> Call:
         """Give the child of a job that was replayed with `--fresh` a new idempotency key, and thereby a new ID."""
         parent = next((request for request in self._get_in_flight_requests() if request.id == options.parent), None)
-        if parent is None or not parent.is_job or not parent.durable.fresh_replay_ms:
+        if parent is None or not parent.is_job or not parent.durable_options.fresh_replay_ms:
             return call
-        replay_ms = parent.durable.fresh_replay_ms
+        replay_ms = parent.durable_options.fresh_replay_ms
         headers = [
             (name, b"%b@%d" % (value, replay_ms) if name.lower() == b"idempotency-key" else value)
             for name, value in call.headers

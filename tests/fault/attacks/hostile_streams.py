@@ -22,7 +22,7 @@ from pika.exceptions import ChannelClosedByBroker
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.frames import CallAddress, CallFrame
-from meshq.core.protocol.message import CallOptions, DurableOptions, ErrorReply, Request, Response, StreamedBody
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, RequestReplyOptions, Response, StreamedBody
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from tests.fault.attacks.hostile import HOSTILE_SERVICE, Fuzzer
 from tests.support.frames import CALL_FRAME_TYPES, build_frame
@@ -271,7 +271,7 @@ class StreamAttacker(Fuzzer):
             target=path.encode(),
             headers=HEADERS,
             caller=HOSTILE_SERVICE,
-            delivery=CallOptions(needs_grant=True, accepts_stream=True, sent_ms=now_ms, number=number),
+            delivery=RequestReplyOptions(needs_grant=True, accepts_stream=True, sent_ms=now_ms, number=number),
         )
 
     def _call(self, body: bytes, reply_to: str) -> None:

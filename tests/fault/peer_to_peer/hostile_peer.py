@@ -24,7 +24,7 @@ from meshq.core.protocol.introductions import (
     decode_introduction,
     encode_introduction,
 )
-from meshq.core.protocol.message import CallOptions, Record, Request
+from meshq.core.protocol.message import Record, Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from tests.support.servers.processes import LOOPBACK
 
@@ -37,7 +37,7 @@ TIMEOUT_SECONDS = 30
 
 
 def build_call(path: str, caller: str) -> Request:
-    options = CallOptions(needs_grant=True, number=time.monotonic_ns() // 1000, sent_ms=int(time.time() * 1000))
+    options = RequestReplyOptions(needs_grant=True, number=time.monotonic_ns() // 1000, sent_ms=int(time.time() * 1000))
     return Request(
         id=secrets.token_hex(16),
         method="POST",

@@ -58,6 +58,6 @@ class ParkingBudget:
 
 
 def _get_level(request: Request) -> _Level:
-    lineage = request.durable.lineage
+    lineage = request.durable_options.lineage
     depth = 0 if lineage is None else lineage.depth
     return _Level(depth, is_large=len(request.body or b"") >= SMALL_BODY_BYTES)

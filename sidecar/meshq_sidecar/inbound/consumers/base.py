@@ -151,7 +151,7 @@ class QueueConsumer(ABC):
             delivery=delivery,
             attempt_key=request.attempt_key,
             fingerprint=get_fingerprint(self.source.queue, delivery, request.attempt_key),
-            is_unique=not request.durable.may_recur and request.native is None,
+            is_unique=not request.durable_options.may_recur and request.native is None,
             settled=self._settled,
             on_inactive=self._on_message_inactive,
         )

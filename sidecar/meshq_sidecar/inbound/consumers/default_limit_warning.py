@@ -80,7 +80,9 @@ class DefaultLimitWarning:
         """
         policy = self._context.policy
         request = slot.message.request
-        allowances = find_allowances(policy.limits, request.target, request.durable.labels) if request.is_job else []
+        allowances = (
+            find_allowances(policy.limits, request.target, request.durable_options.labels) if request.is_job else []
+        )
         running_ms = 1000 * (self._context.clock.monotonic() - slot.started_at)
         service_slots = self._admission.job_limit * len(policy.list_ready_instances())
         return any(

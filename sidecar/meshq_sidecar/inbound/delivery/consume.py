@@ -70,5 +70,7 @@ async def _finish_job(
     if result is not None and result.callback:  # first, because every other message of a finished job is dropped
         await settlement.send_callback(message, result)
     await record_outcome(message, result)
-    if result is not None and message.request.durable.reply_copy_to:  # last, because the caller may then read the job
+    if (
+        result is not None and message.request.durable_options.reply_copy_to
+    ):  # last, because the caller may then read the job
         settlement.send_copy_to_waiting_caller(message, result)

@@ -74,7 +74,7 @@ def normalize_request(context: InboundContext, delivery: Delivery, request: Requ
     if not request.is_durable:  # it is from an external client, which may send identical messages
         request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
         request = replace(request, id=get_stable_message_id(request))
-    if request.durable.held is not None and delivery.user_id != context.broker.user:
+    if request.durable_options.held is not None and delivery.user_id != context.broker.user:
         request = request.with_delivery(held=None)  # a caller must not jump the line by posing as the dispatcher
     return request
 

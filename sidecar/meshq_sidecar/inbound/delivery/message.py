@@ -54,7 +54,7 @@ class Message(Struct, frozen=True, kw_only=True):
     def get_arrival(self, clock: Clock) -> Arrival | None:
         """Return a durable message's earliest known arrival at its present queue, or None without a reliable time."""
         queue = self.handle.delivery.queue
-        arrival = self.request.durable.arrival
+        arrival = self.request.durable_options.arrival
         if arrival is not None and arrival.queue == queue:
             return arrival
         if not clock.is_synchronized:

@@ -102,7 +102,7 @@ class Settlement:
 
     def send_copy_to_waiting_caller(self, message: Message, result: results.Result) -> None:
         exchange = topology.REPLIES_EXCHANGE
-        address = message.sender.authorize_reply_to(message.request.durable.reply_copy_to)
+        address = message.sender.authorize_reply_to(message.request.durable_options.reply_copy_to)
         if address and self._publisher.denials.find(exchange, address) is None:
             body = encode(result)
             copy = Publication(exchange=exchange, routing_key=address, body=body, message_id=result.id, kind="reply")
@@ -163,7 +163,7 @@ class Settlement:
         if delivery.queue != topology.held_queue(self._outbound.service):  # a held job still belongs to its work queue
             request = request.with_delivery(arrival=message.get_arrival(self._outbound.clock))
         if request.attempt_key == message.handle.attempt_key:  # unchanged, it would be dropped as a copy
-            request = request.with_delivery(hops=message.request.durable.hops + 1)
+            request = request.with_delivery(hops=message.request.durable_options.hops + 1)
         to_queue = queue or delivery.queue
         routing_key = topology.delay_routing_key(delay_seconds, to_queue)
         body = encode(request)
@@ -392,7 +392,7 @@ _RETRY_TOO_LARGE = SendToDeadLetters(
 
 
 def _get_own_priority(request: Request, delivery: Delivery) -> int | None:
-    held = request.durable.held
+    held = request.durable_options.held
     return delivery.priority if held is None else held.priority
 
 

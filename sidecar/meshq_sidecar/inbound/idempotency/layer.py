@@ -72,7 +72,7 @@ async def _run_with_key(
         context.admission.memory.reserve_response(message.handle.delivery, result.response)
         return Attempt(request, Completion(result.response), served_by=result.served_by)
     # The app has returned this state from a failed attempt with the key, which may have preceded a fresh replay.
-    if result.retry_state and not (request.durable.fresh_replay_ms and request.replays):
+    if result.retry_state and not (request.durable_options.fresh_replay_ms and request.replays):
         message = replace(message, request=replace(request, retry_state=result.retry_state))
     try:
         attempt = await inner(replace(message, slot=slot) if slot.is_granted else message)

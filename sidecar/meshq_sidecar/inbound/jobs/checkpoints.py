@@ -57,7 +57,7 @@ class JobCheckpoints:
             checkpoint = decode_record(stored, JobCheckpoint, max_bytes=MAX_STORED_BYTES)
         except ValueError:  # starting again is always valid
             return None
-        return checkpoint if checkpoint.applies_to(message.request.durable) else None
+        return checkpoint if checkpoint.applies_to(message.request.durable_options) else None
 
     async def save(self, message: Message, json_text: str) -> None:
         """Replace a running job's checkpoint. Raises `StoreUnavailableError`, also if Redis is full."""
@@ -67,8 +67,8 @@ class JobCheckpoints:
             json_text=json_text,
             etag=token_hex(8),
             saved_ms=self._clock.mesh_ms(),
-            submission=request.durable.submission,
-            fresh_replay_ms=request.durable.fresh_replay_ms,
+            submission=request.durable_options.submission,
+            fresh_replay_ms=request.durable_options.fresh_replay_ms,
         )
         await self._store.put_job_checkpoint(self._service, request.id, encode_record(checkpoint))
 
@@ -86,5 +86,5 @@ class JobCheckpoints:
     def _may_have_checkpoint(self, message: Message) -> bool:
         """Most jobs run once and save nothing, and must not need another round trip."""
         request = message.request
-        is_repeated = request.attempt > 1 or request.replays or request.durable.hops or request.crash_count
+        is_repeated = request.attempt > 1 or request.replays or request.durable_options.hops or request.crash_count
         return bool(is_repeated) or message.handle.delivery.redelivered or message.handle in self._users

@@ -56,8 +56,8 @@ class AdoptChildren:
             return inner(replace(message, call=call))
         parent_request = parent.message.request
         with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
-            labels = inherit_labels(parent_request.durable.labels, options.labels)
-        parent_lineage = parent_request.durable.lineage or Lineage(parent="", root=parent_request.id, depth=0)
+            labels = inherit_labels(parent_request.durable_options.labels, options.labels)
+        parent_lineage = parent_request.durable_options.lineage or Lineage(parent="", root=parent_request.id, depth=0)
         child = replace(
             message,
             call=replace(message.call, job=options._replace(labels=labels)),

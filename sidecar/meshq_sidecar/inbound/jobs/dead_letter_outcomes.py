@@ -81,9 +81,9 @@ async def _try_finish_job(
     identity = context.identity
     update = Report(
         state=JobState.FAILED,
-        created_ms=request.durable.accepted_ms,
+        created_ms=request.durable_options.accepted_ms,
         path=get_job_path(request.target),
-        submission=request.durable.submission,
+        submission=request.durable_options.submission,
         replays=request.replays,
         instance=identity.instance,
         acquired_ms=now_ms,

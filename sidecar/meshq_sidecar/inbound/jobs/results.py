@@ -99,7 +99,7 @@ class ResultFitter:
 
 def get_result_ttl_ms(context: InboundContext, job: Request) -> int:
     """Return the caller's MESHQ_RESULT_TTL, or 0. A schedule's run is this service's own job, but no sidecar has sent it."""
-    return context.result_ttl_ms if job.durable.scheduled_ms else job.durable.result_ttl_ms
+    return context.result_ttl_ms if job.durable_options.scheduled_ms else job.durable_options.result_ttl_ms
 
 
 def trace_result(context: InboundContext, topic: str, result: Result) -> None:

@@ -353,7 +353,7 @@ class JobTracker:
     ) -> Attempt:
         """Run a leased job whose record may know of more attempts, deferrals, crashes or interruptions than its message."""
         request = replace(message.request, attempt=record.attempt)
-        request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
+        request = request.with_delivery(deferrals=max(request.durable_options.deferrals, record.deferrals))
         decision = self._decide_after_crash(request, record.crashes) if record.crashes else None
         if record.interruptions >= MAX_INTERRUPTIONS:
             decision = SendToDeadLetters(dead_letters.INTERRUPTED, _INTERRUPTED_DETAIL)
@@ -383,7 +383,9 @@ class JobTracker:
         request = message.request
         reply = await self._check(message, request)
         record = reply.record
-        if record is not None and (record.replays > request.replays or record.submission != request.durable.submission):
+        if record is not None and (
+            record.replays > request.replays or record.submission != request.durable_options.submission
+        ):
             return await inner(message)  # the job may have been restarted since the purge
         if (refusal := self._react(job, request, reply)) is not None:
             return self._turn_away(message, request, refusal)
@@ -519,9 +521,9 @@ class JobTracker:
     def _build_acquire(self, job: TrackedJob, request: Request) -> Acquire:
         now_ms = self._clock.mesh_ms()
         return Acquire(
-            created_ms=request.durable.accepted_ms,
+            created_ms=request.durable_options.accepted_ms,
             path=get_job_path(request.target),
-            submission=request.durable.submission,
+            submission=request.durable_options.submission,
             replays=request.replays,
             major=get_topic_major(job.message.source.topic),
             instance=self._instance,
@@ -567,7 +569,7 @@ class JobTracker:
             case DropRequest():  # its stored body was deleted when an earlier copy succeeded
                 job.final_report = replace(finished, state=JobState.SUCCEEDED)
             case RetryAfterDelay(retry, delay_seconds):
-                released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable.deferrals)
+                released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable_options.deferrals)
                 due_ms = now_ms + delay_seconds * 1000
                 cause = _describe_cause(attempt.outcome)
                 self._release_lease(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
@@ -713,4 +715,4 @@ def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None
 
 
 def _build_read(request: Request) -> _Command:
-    return _Command(request.id, Read(created_ms=request.durable.accepted_ms))
+    return _Command(request.id, Read(created_ms=request.durable_options.accepted_ms))

@@ -42,7 +42,7 @@ def _is_purged(context: InboundContext, message: Message) -> bool:
     if watermark_ms is None:
         return False
     # The acceptance is later than the arrival if a delayed job's body had to be uploaded first.
-    if message.request.durable.accepted_ms >= watermark_ms or message.source.external_queue:
+    if message.request.durable_options.accepted_ms >= watermark_ms or message.source.external_queue:
         return False
     arrival = message.get_arrival(context.clock)
     was_clock_set_back = context.clock.mesh_ms() + CLOCK_MARGIN_MS < watermark_ms

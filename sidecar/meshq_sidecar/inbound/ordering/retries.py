@@ -60,8 +60,8 @@ class _RetryRecord(Struct, frozen=True, kw_only=True, array_like=True):
             due_ms=0,
             crash_count=request.crash_count,
             retry_state=request.retry_state,
-            deferrals=request.durable.deferrals,
-            first_deferred_ms=request.durable.first_deferred_ms,
+            deferrals=request.durable_options.deferrals,
+            first_deferred_ms=request.durable_options.first_deferred_ms,
         )
 
     def apply(self, request: Request) -> Request:
@@ -82,7 +82,7 @@ class OrderedRetries:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
         if message.backoff_seconds:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
-        is_from_other_major = message.request.durable.hops > 0 and not message.handle.was_active
+        is_from_other_major = message.request.durable_options.hops > 0 and not message.handle.was_active
         if message.handle.may_have_retry_record or is_from_other_major:
             # A job's record shows whether its holder may still run it. An event relies on a current retry record.
             if message.request.event and self._context.outages.is_ongoing:
@@ -218,4 +218,4 @@ def _get_name(message: Message) -> str:
     if message.source.holds_jobs and message.request.is_job:  # it can move to the queue of another major version
         queue = f"meshq.{get_topic_service(message.source.topic)}.key"
     attempt_key = ":".join(str(part) for part in message.handle.attempt_key)
-    return f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"
+    return f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable_options.submission}:{attempt_key}"

@@ -129,7 +129,7 @@ class InboundPolicy:
 
     def _is_own_scheduled_job(self, request: Request, sender: SenderIdentity) -> bool:
         is_own = sender.name == self._service and (sender.verified or not self._verifies_callers)
-        return is_own and request.is_job and request.durable.scheduled_ms > 0
+        return is_own and request.is_job and request.durable_options.scheduled_ms > 0
 
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
         """Return an error if every message of this sender would be denied."""

@@ -260,7 +260,7 @@ class StoppedVersionMover:
         publication = Publication(
             exchange=destination.exchange,
             routing_key=destination.key,
-            body=encode(request.with_delivery(hops=request.durable.hops + 1)),
+            body=encode(request.with_delivery(hops=request.durable_options.hops + 1)),
             message_id=request.id,
             kind="call",
             reply_to=delivery.reply_to,

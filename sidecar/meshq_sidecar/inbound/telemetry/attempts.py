@@ -255,7 +255,7 @@ def _measure_latency(record: AttemptRecord, now: float, now_ms: int) -> float | 
         return None
     seconds = (now_ms - sent_ms) / 1000
     if request.is_durable:
-        durable = request.durable
+        durable = request.durable_options
         if durable.replays or durable.replay_ms:
             return None
         seconds -= durable.delay_seconds

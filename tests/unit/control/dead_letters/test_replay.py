@@ -8,7 +8,7 @@ from meshq.control.dead_letters.views import detail_row
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
-from meshq.core.protocol.message import CallOptions, ErrorReply, Request, Response, StreamedBody
+from meshq.core.protocol.message import ErrorReply, Request, RequestReplyOptions, Response, StreamedBody
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.routing import Route
@@ -125,14 +125,14 @@ def test_replay_removes_an_expired_deadline_and_keeps_a_future_one() -> None:
 def test_request_reply_call_is_replayed_as_a_job() -> None:
     assert (
         decode_request(
-            expect_replay(dead_letter_with(replace(REQUEST, delivery=CallOptions()), "meshq.orders.v2.call"))
-        ).durable.accepted_ms
+            expect_replay(dead_letter_with(replace(REQUEST, delivery=RequestReplyOptions()), "meshq.orders.v2.call"))
+        ).durable_options.accepted_ms
         == NOW
     )
 
 
 def test_call_with_a_streamed_body_is_not_replayed() -> None:
-    options = CallOptions(accepts_stream=True, streamed_body=StreamedBody(length=5))
+    options = RequestReplyOptions(accepts_stream=True, streamed_body=StreamedBody(length=5))
     dead_letter = dead_letter_with(replace(REQUEST, body=None, delivery=options), "meshq.orders.v2.call")
     assert "the body was streamed" in expect_skip(dead_letter, force=True).detail
 

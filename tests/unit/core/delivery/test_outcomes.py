@@ -63,7 +63,7 @@ def test_callback_request_round_trips_through_wire_format(call_id: str) -> None:
     )
     callback = results.as_callback_request(message, "orders", 17)
     assert decode(encode(callback)) == [callback]
-    assert (callback.target, callback.body, callback.caller, callback.durable.accepted_ms) == (
+    assert (callback.target, callback.body, callback.caller, callback.durable_options.accepted_ms) == (
         b"/done",
         b"\x1f",
         "orders",

@@ -12,7 +12,14 @@ from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summa
 from meshq.core.http.messages import Headers
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import UNSENDABLE, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import CallOptions, DeadLetter, DurableOptions, Record, Request, is_valid_message_id
+from meshq.core.protocol.message import (
+    DeadLetter,
+    DurableOptions,
+    Record,
+    Request,
+    RequestReplyOptions,
+    is_valid_message_id,
+)
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 
 QUEUE_NAMES = st.sampled_from(
@@ -43,7 +50,7 @@ def make_request(
         body=body,
         caller=caller,
         deadline_ms=deadline_ms,
-        delivery=CallOptions() if accepted_ms is None else durable,
+        delivery=RequestReplyOptions() if accepted_ms is None else durable,
     )
 
 

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from meshq.core.errors import Code
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
-    CallOptions,
     DeadLetter,
     DurableOptions,
     ErrorReply,
@@ -16,6 +15,7 @@ from meshq.core.protocol.message import (
     NativeMessage,
     Record,
     Request,
+    RequestReplyOptions,
     Response,
     StreamedBody,
 )
@@ -61,7 +61,7 @@ request_fields = {
     "crash_count": numbers,
 }
 call_options = st.builds(
-    CallOptions,
+    RequestReplyOptions,
     needs_grant=st.booleans(),
     number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
@@ -95,7 +95,7 @@ durable_requests = st.builds(Request, delivery=durable_options, retry_state=toke
 streamed_requests = st.builds(
     Request,
     delivery=st.builds(
-        CallOptions,
+        RequestReplyOptions,
         accepts_stream=st.just(True),
         streamed_body=st.builds(
             StreamedBody, length=st.none() | numbers, is_tunnel=st.booleans(), expects_continue=st.booleans()

@@ -339,8 +339,12 @@ async def test_mirrored_job_has_no_result_or_callback(harness: Harness) -> None:
     (mirrored,) = decode(published.body)
     assert isinstance(mirrored, Request)
     assert (published.routing_key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
-    assert (mirrored.durable.callback, mirrored.durable.reply_copy_to, mirrored.unversioned) == (b"", "", False)
-    assert mirrored.deadline_ms == mirrored.durable.accepted_ms + 60_000
+    assert (mirrored.durable_options.callback, mirrored.durable_options.reply_copy_to, mirrored.unversioned) == (
+        b"",
+        "",
+        False,
+    )
+    assert mirrored.deadline_ms == mirrored.durable_options.accepted_ms + 60_000
 
 
 @pytest.mark.slow

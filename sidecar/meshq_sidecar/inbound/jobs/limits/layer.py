@@ -80,7 +80,7 @@ class JobLimiter:
 
     def return_reservation(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Free the reservation of a woken job that does not get to use it, for example because it is a duplicate."""
-        held = message.request.durable.held
+        held = message.request.durable_options.held
         return self._run_woken(inner, message) if held is not None and held.reservation else inner(message)
 
     async def _run_woken(self, inner: Serve, message: Message) -> Attempt:
@@ -106,7 +106,7 @@ class JobLimiter:
         """Turn away a cancelled or duplicate job before it can use up an allowance. Raises `StoreUnavailableError`."""
         request = message.request
         limits = self._context.policy.limits
-        is_limited = limits and find_allowances(limits, request.target, request.durable.labels)
+        is_limited = limits and find_allowances(limits, request.target, request.durable_options.labels)
         return self._run_unless_turned_away(inner, message) if is_limited else inner(message)
 
     async def _run_unless_turned_away(self, inner: Serve, message: Message) -> Attempt:
@@ -129,7 +129,7 @@ class JobLimiter:
             permit = self._build_permit(message, self._choose_action(message))
             if permit.allowances:
                 return self._run_or_hold(inner, message, permit)
-        return inner(message if request.durable.held is None else _end_wake(message))
+        return inner(message if request.durable_options.held is None else _end_wake(message))
 
     def _choose_action(self, message: Message) -> AllowanceAction:
         if message.source.ordered:
@@ -138,8 +138,8 @@ class JobLimiter:
 
     def _build_permit(self, message: Message, action: AllowanceAction) -> _Permit:
         request = message.request
-        allowances = find_allowances(self._context.policy.limits, request.target, request.durable.labels)
-        held = request.durable.held
+        allowances = find_allowances(self._context.policy.limits, request.target, request.durable_options.labels)
+        held = request.durable_options.held
         reservation = "" if held is None else held.reservation
         return _Permit(
             token_hex(6), allowances, get_depth(request), reservation, action, self._context.clock.monotonic()
@@ -185,7 +185,7 @@ class JobLimiter:
     def _move_to_held_queue(self, message: Message, work_queue: str, reason: str, *, is_throttled: bool) -> Attempt:
         request = message.request
         delivery = message.handle.delivery
-        earlier = request.durable.held
+        earlier = request.durable_options.held
         held = Held(queue=work_queue, priority=delivery.priority if earlier is None else earlier.priority)
         forward = Forward(self._dispatcher.queue, is_throttled=is_throttled)
         return Attempt(request.with_delivery(held=held), forward, waits_for=reason)
@@ -193,7 +193,7 @@ class JobLimiter:
     async def _back_off(self, message: Message, reason: str) -> Attempt:
         request = _end_wake(message).request
         # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
-        max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
+        max_seconds = min(2 ** min(request.durable_options.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
         delay_seconds = 1 + int(max_seconds * self._context.rng())
         return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True), waits_for=reason)
 
@@ -299,7 +299,7 @@ class JobLimiter:
 
 def _end_wake(message: Message) -> Message:
     """Return a job whose retries have their own priority again, and need a new turn."""
-    held = message.request.durable.held
+    held = message.request.durable_options.held
     if held is None:
         return message
     return replace(message, request=message.request.with_delivery(held=replace(held, reservation="")))

@@ -141,7 +141,7 @@ class HeldQueue:
             return
         self._lanes.discard_lost_jobs()
         if (original := self._lanes.find(digest)) is not None:
-            if message.request.durable.may_recur:  # it may be new work, and republishing makes it differ
+            if message.request.durable_options.may_recur:  # it may be new work, and republishing makes it differ
                 self._tasks.start(self._republish(message, Move(original.queue)), "return an identical job")
                 return
             # A copy, or a redelivery after a partition between broker nodes. Only the newer one is certainly valid.
@@ -178,12 +178,12 @@ class HeldQueue:
         return build_message(context, self._source, DeliveryHandle(delivery, request.attempt_key), request, selector)
 
     def _has_own_work_queue(self, request: Request) -> bool:
-        held = request.durable.held if request.is_durable else None
+        held = request.durable_options.held if request.is_durable else None
         return held is not None and topology.parse_job_service(held.queue) == self._context.identity.service
 
     def _index(self, message: Message, digest: bytes, subscription_index: int) -> LimitedJob:
         request = message.request
-        options = request.durable
+        options = request.durable_options
         held = options.held
         assert held is not None
         return LimitedJob(
@@ -260,7 +260,7 @@ class HeldQueue:
         return None
 
     async def _republish(self, message: Message, move: Move) -> None:
-        held = message.request.durable.held
+        held = message.request.durable_options.held
         assert held is not None
         request = message.request.with_delivery(held=replace(held, reservation=move.reservation))
         try:
@@ -272,5 +272,5 @@ class HeldQueue:
         if move.delay_seconds and message.reply_to:  # the record does not show this delay, so the job could seem lost
             with suppress(StoreUnavailableError):
                 service = self._context.identity.service
-                read = Read(created_ms=request.durable.accepted_ms)
+                read = Read(created_ms=request.durable_options.accepted_ms)
                 await self._context.store.update_jobs(service, message.sender.name, {request.id: read})

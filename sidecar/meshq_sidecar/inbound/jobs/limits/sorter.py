@@ -204,7 +204,7 @@ class BacklogSorter:
         request = normalize_request(context, delivery, decoded.request)
         handle = DeliveryHandle(delivery, request.attempt_key, settled=self._settled)
         message = build_message(context, source, handle, request, decoded.selector)
-        held = request.durable.held
+        held = request.durable_options.held
         is_woken = held is not None and held.reservation != "" and held.queue == source.queue
         # A woken job that an instance has deferred returns with its own priority, and would starve behind later wakes.
         is_kept = is_woken and delivery.priority == WAKE_PRIORITY and batch.kept_count < batch.max_kept_count

@@ -5,7 +5,7 @@ from statistics import median
 
 import pytest
 
-from meshq.core.protocol.message import CallOptions, Request
+from meshq.core.protocol.message import Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication, PublishOutcome
@@ -171,7 +171,7 @@ async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: H
                 target=b"/",
                 headers=[],
                 caller="mallory",
-                delivery=CallOptions(needs_grant=True, number=number),
+                delivery=RequestReplyOptions(needs_grant=True, number=number),
             )
         )
         publication = Publication(
@@ -199,7 +199,7 @@ async def test_calls_whose_reply_queue_is_on_a_lost_node_do_not_block_the_queue(
                     target=b"/",
                     headers=[],
                     caller="web",
-                    delivery=CallOptions(needs_grant=True, number=number),
+                    delivery=RequestReplyOptions(needs_grant=True, number=number),
                 )
             )
             await harness.publish_raw(

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CallOptions, DurableOptions, Request
+from meshq.core.protocol.message import DurableOptions, Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -48,12 +48,12 @@ async def test_mirrored_call_has_the_mirror_header_and_its_response_is_discarded
 
 @pytest.mark.parametrize(
     ("queue", "delivery"),
-    [(CALLS, CallOptions()), (WORK, DurableOptions(accepted_ms=1, reply_copy_to="checkout.i.1"))],
+    [(CALLS, RequestReplyOptions()), (WORK, DurableOptions(accepted_ms=1, reply_copy_to="checkout.i.1"))],
     ids=["request-reply", "durable"],
 )
 @pytest.mark.parametrize("fails", [False, True])
 async def test_mirrored_call_with_a_reply_address_gets_no_reply(
-    harness: Harness, queue: str, delivery: CallOptions | DurableOptions, fails: bool
+    harness: Harness, queue: str, delivery: RequestReplyOptions | DurableOptions, fails: bool
 ) -> None:
     mirror = await harness.start("orders", "2.0.0")
     mirror.app.handler = lambda request: request.reset() if fails else request.respond()

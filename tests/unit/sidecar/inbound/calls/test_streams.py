@@ -17,7 +17,7 @@ from meshq.core.errors import Code
 from meshq.core.http.streams import BodyStream
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import CallFrame
-from meshq.core.protocol.message import CallOptions, ErrorReply, Request, StreamedBody
+from meshq.core.protocol.message import ErrorReply, Request, RequestReplyOptions, StreamedBody
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
@@ -582,7 +582,7 @@ async def send_forged_call(
         target=b"/",
         headers=[(b"Host", b"llm")],
         caller=reply_to.partition(".")[0],
-        delivery=CallOptions(needs_grant=True, number=1, accepts_stream=True, streamed_body=streamed_body),
+        delivery=RequestReplyOptions(needs_grant=True, number=1, accepts_stream=True, streamed_body=streamed_body),
     )
     (instance,) = (await harness.registry.snapshot()).services[llm.service].instances
     key, body = fast_path_routing_key("llm.v1", instance.inbox), encode(replace(request, **fields))
@@ -674,7 +674,7 @@ async def test_request_cannot_be_smuggled_in_the_payload_of_an_upload(harness: H
             target=b"/",
             headers=[],
             caller="intruder",
-            delivery=CallOptions(accepts_stream=True, streamed_body=StreamedBody(length=0)),
+            delivery=RequestReplyOptions(accepts_stream=True, streamed_body=StreamedBody(length=0)),
         )
     )
     record = record[:5] + len(smuggled).to_bytes(4) + record[9:] + smuggled

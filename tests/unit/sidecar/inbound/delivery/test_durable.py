@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
-from meshq.core.protocol.message import CallOptions, DeadLetter, DurableOptions, Request, Response
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request, RequestReplyOptions, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq_sidecar.inbound.delivery import version_skew
@@ -161,7 +161,7 @@ async def test_retry_does_not_turn_a_forged_caller_name_into_an_authenticated_on
 
 async def test_captured_call_cannot_become_a_job_with_a_non_ascii_path(harness: Harness) -> None:
     orders = await harness.start("orders")
-    await publish(harness, encode(replace(CALL, target=b"/caf\xe9", delivery=CallOptions(target_port="80"))))
+    await publish(harness, encode(replace(CALL, target=b"/caf\xe9", delivery=RequestReplyOptions(target_port="80"))))
 
     (dead_letter,) = await harness.dead_letters("orders.v1")
     assert dead_letter["reason"] == "undecodable"

@@ -608,7 +608,10 @@ async def test_forged_result_cannot_read_or_delete_another_messages_body(harness
         blob=reference(store, path),
     )
 
-    for key in (decode(shop.broker.published[-1].body)[0].durable.reply_copy_to, topology.results_routing_key("shop")):  # type: ignore[union-attr]
+    for key in (
+        decode(shop.broker.published[-1].body)[0].durable_options.reply_copy_to,
+        topology.results_routing_key("shop"),
+    ):  # type: ignore[union-attr]
         await harness.publish_raw(
             Publication(
                 exchange=topology.REPLIES_EXCHANGE,

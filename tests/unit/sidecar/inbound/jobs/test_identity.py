@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Check, Report, StartDecision
-from meshq.core.protocol.message import CallOptions, DurableOptions, Request
+from meshq.core.protocol.message import DurableOptions, Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -117,7 +117,7 @@ async def test_service_that_knows_a_jobs_id_can_neither_affect_nor_hide_the_job(
     for queue, forged in (
         ("work", job),
         ("work", replace(job, caller="evil")),
-        ("call", replace(job, delivery=CallOptions())),
+        ("call", replace(job, delivery=RequestReplyOptions())),
     ):
         message = Publication(
             exchange="meshq.calls",

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CallOptions, DurableOptions, Request
+from meshq.core.protocol.message import DurableOptions, Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -155,7 +155,10 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
     """The receiver publishes the retry itself, and trusts the authenticated caller that it recorded there."""
     orders = await harness.start("orders")
     request = replace(
-        DURABLE, method="GET", verified_caller="shop", delivery=DURABLE.delivery if mode == "durable" else CallOptions()
+        DURABLE,
+        method="GET",
+        verified_caller="shop",
+        delivery=DURABLE.delivery if mode == "durable" else RequestReplyOptions(),
     )
     await publish(harness, request, "intruder")
     first_attempt = await orders.app.next_request()
@@ -168,7 +171,7 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delivery", [CallOptions(), DURABLE.delivery], ids=["request-reply", "durable"])
+@pytest.mark.parametrize("delivery", [RequestReplyOptions(), DURABLE.delivery], ids=["request-reply", "durable"])
 @pytest.mark.parametrize(
     ("receiver_user", "publisher", "recorded_caller", "allowed"),
     [
@@ -182,7 +185,7 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
 )
 async def test_verified_caller_field_is_trusted_only_if_published_by_the_service_or_an_operator(
     harness: Harness,
-    delivery: CallOptions | DurableOptions,
+    delivery: RequestReplyOptions | DurableOptions,
     receiver_user: str,
     publisher: str,
     recorded_caller: str,

@@ -11,7 +11,7 @@ local function read_unique_entry(key)
   return id, parse_count(series_ms)
 end
 
--- Returns the start of the new job's series, and then the ID of its predecessor and the `give_way` for it, if there is
+-- Returns the start of the new job's series, and then the ID of its predecessor and the `mark_replaced` for it, if there is
 -- one. Returns nil if the command is outdated.
 local function plan_replacement(history, id, replace)
   local previous_id, series_ms = read_unique_entry(get_unique_entry_key(history, replace.unique_key))
@@ -30,8 +30,8 @@ local function plan_replacement(history, id, replace)
   local has_started = previous[ATTEMPT] > 0 or previous[LEASE_UNTIL_MS] > 0
   local is_overdue = previous[CREATED_MS] - series_ms >= replace.max_postponement_ms
   local is_cancelled = not (has_started or is_overdue)
-  local give_way = {type = 'give_way', replaced_by = id, is_cancelled = is_cancelled}
-  return is_cancelled and series_ms or replace.created_ms, previous_id, give_way
+  local mark_replaced = {type = 'mark_replaced', replaced_by = id, is_cancelled = is_cancelled}
+  return is_cancelled and series_ms or replace.created_ms, previous_id, mark_replaced
 end
 
 local function delete_unique_entry(history, id, record)
@@ -48,7 +48,7 @@ function apply.replace(stored, replace, job)
 end
 
 -- A `replace` causes this command for the predecessor. Unless it is cancelled now, that gets one attempt (`is_outdated`).
-function apply.give_way(stored, command)
+function apply.mark_replaced(stored, command)
   stored[REPLACED_BY] = command.replaced_by
   if command.is_cancelled and stored[CANCELLED_BY] == '' then
     stored[CANCELLED_BY] = CANCELLED_BY_CALLER
