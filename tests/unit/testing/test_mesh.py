@@ -78,7 +78,7 @@ async def test_call_and_its_nested_call_are_delivered_and_recorded() -> None:
         (to_orders,), (to_billing,) = mesh.sent("orders"), mesh.sent("billing", "POST /charge")
         assert (to_orders.caller, to_orders.to, to_orders.major) == ("web", "orders", 2)
         assert (to_billing.caller, to_billing.body, to_billing.as_(Order)) == ("orders", {"item": "tea"}, Order("tea"))
-        assert (to_billing.attempts, to_billing.durable_options) == (1, False)
+        assert (to_billing.attempts, to_billing.durable) == (1, False)
 
 
 async def test_assert_sent_matches_any_value_for_a_path_placeholder() -> None:
