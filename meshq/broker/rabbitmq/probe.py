@@ -290,7 +290,7 @@ class _BrokerChecker:
 
     async def _declare_queue(self, name: str, template: QueueSpec, overrides: Mapping[str, object]) -> None:
         arguments = {**dict(template.arguments), **overrides}
-        options = {"durable": template.durable_options, "exclusive": template.exclusive, "arguments": arguments}
+        options = {"durable": template.durable, "exclusive": template.exclusive, "arguments": arguments}
         if template.exclusive:  # deleted with its connection; no other connection may delete it
             await self._call_on_new_channel("queue_declare", queue=name, **options)
         else:
