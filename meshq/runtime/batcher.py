@@ -128,6 +128,7 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
             self._unsent[destination] = []
             batches = split_into_batches(entries, lambda entry: entry.size_bytes, self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
+            entries.clear()  # see `_fail`
             if len(sends) == 1:
                 await sends[0]  # saves a task
             else:
@@ -141,9 +142,19 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         try:
             result = await self._run(destination, items)
         except Exception as error:  # noqa: BLE001 - it is raised in each caller
-            for entry in batch:
-                if not entry.result.done():
-                    entry.result.set_exception(error)
+            _fail(batch, error)
         else:
             for entry in batch:
                 resolve_future(entry.result, result)
+
+
+def _fail(batch: list[_Submission[ItemT, ResultT]], error: Exception) -> None:
+    """Raise `error` in each caller, and empty the batch.
+
+    The error's traceback refers to the frames that hold the batch. Its futures would complete a reference cycle, which
+    keeps the callers' messages and their memory reservations alive until the next garbage collection.
+    """
+    for entry in batch:
+        if not entry.result.done():
+            entry.result.set_exception(error)
+    batch.clear()

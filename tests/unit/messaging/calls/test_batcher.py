@@ -1,6 +1,9 @@
 """Batching: concurrent request-reply calls share one broker message, and each still gets its own response."""
 
 import asyncio
+import gc
+import weakref
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -138,3 +141,24 @@ async def test_batches_grow_with_a_steady_load() -> None:
 
     assert (sizes[0], sum(sizes)) == (1, 100)
     assert max(sizes) in range(4, 7)
+
+
+async def test_failed_batch_frees_its_items_without_the_garbage_collector() -> None:
+    tasks = BackgroundTasks()
+
+    async def fail(_: str, items: list[set[int]]) -> None:
+        raise ConnectionError
+
+    item = {1}
+    reference = weakref.ref(item)
+    gc.disable()
+    try:
+        with suppress(ConnectionError):
+            await BatchedOperation(fail, 50, tasks).submit("jobs", item)
+        del item
+        await tasks.join()
+        await asyncio.sleep(0)  # the event loop holds the failed future until this step ends
+
+        assert reference() is None
+    finally:
+        gc.enable()
