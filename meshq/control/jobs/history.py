@@ -9,6 +9,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from meshq.control.errors import UnavailableError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core.jobs.record import MissedJobs
 from meshq.core.jobs.updates import ARRIVAL_MS
@@ -92,10 +93,15 @@ class JobHistoryTrimmer:
 
     async def _may_be_waiting(self, missed: MissedJobs) -> bool:
         """Look at the spools and the queues. A sidecar that has fetched a job without a record extends the gap itself."""
-        snapshot = self.registry_cache.snapshot
-        service = snapshot.services.get(missed.service)
-        if service is None or snapshot.stale or self.clock.mesh_ms() < missed.missed_ms + ARRIVAL_MS:
+        if self.clock.mesh_ms() < missed.missed_ms + ARRIVAL_MS:
             return True
+        try:
+            snapshot = await self.registry_cache.fetch_complete()
+        except UnavailableError:
+            return True
+        service = snapshot.services.get(missed.service)
+        if service is None:  # it was removed with its queues
+            return False
         topics = [topic_name(service.name, major) for major in service.majors]
         reports = await self.registry_cache.registry.reports.get_reports()
         if any(sender.report.spooled_counts.get(topic) for sender in reports for topic in topics):
@@ -103,7 +109,9 @@ class JobHistoryTrimmer:
         queues = [topology.held_queue(service.name)]
         for topic in topics:
             queues += topology.list_job_queues(topic)
-        return {stats.ready for stats in await self.broker.stats(queues)} != {0}
+        # A service may have no job queue. The shared one tells that from a lost connection, which also lists none.
+        counts = {stats.queue: stats.ready for stats in await self.broker.stats([topology.DELAY_QUEUES[0], *queues])}
+        return not counts or any(counts.get(queue, 0) != 0 for queue in queues)
 
 
 async def cancel_children_of_all_services(store: Store, registry_cache: RegistryCache, clock: Clock) -> None:

@@ -283,6 +283,16 @@ async def test_cancellation_fails_after_redis_has_lost_the_record_of_a_waiting_j
     assert (await harness.cli("jobs", "cancel", "--service=ocr", "--yes")).code == exit_code
 
 
+async def test_cancellation_succeeds_again_after_a_data_loss_beside_a_service_without_job_queues(
+    harness: Harness,
+) -> None:
+    await harness.start("web", MESHQ_DURABLE="0")
+
+    await lose_redis_data(harness)
+
+    assert (await harness.cli("jobs", "cancel", "--path=/scan", "--yes")).code == 0
+
+
 async def test_cancellation_of_a_tree_fails_after_redis_has_lost_the_record_of_a_child(harness: Harness) -> None:
     await (await harness.start("ocr")).api("POST /v1/self/pause", json={})
     book = await harness.start("book")
