@@ -106,6 +106,8 @@ class Upload:
         from hashlib import sha256  # imported late: it loads OpenSSL, which few apps need
 
         if isinstance(self._source, bytes):
+            if len(self._source) <= MAX_COPY_MEMORY_BYTES:  # without a thread, so that no later message overtakes it
+                return sha256(self._source).digest()
             return (await asyncio.to_thread(sha256, self._source)).digest()
         digest = sha256()
         try:
@@ -134,7 +136,7 @@ class Upload:
             if copy.tell() + len(chunk) > MAX_TEMPORARY_FILE_BYTES:
                 detail = (
                     f"nothing was sent, because the body exceeds the {MAX_TEMPORARY_FILE_BYTES} bytes that are copied "
-                    "to derive its idempotency key: pass a regular file, or your own idempotency_key"
+                    "so that a retry of the handler can recognize it: pass a regular file"
                 )
                 raise mesh_error(Code.TOO_LARGE, detail)
             await asyncio.to_thread(write_chunk, copy, chunk)
