@@ -34,15 +34,15 @@ REDIS_BACKENDS = (
     # test_redis_servers.py always covers the behaviour that differs between Redis deployments.
     pytest.param("redis cluster", marks=[pytest.mark.redis, pytest.mark.long]),
 )
-REGISTRY_BACKENDS = ("embedded", *REDIS_BACKENDS)
+IN_MEMORY_REDIS = pytest.param("embedded", marks=pytest.mark.smoke)
+"""On the embedded Redis most tests take milliseconds, and they check the Lua scripts that production runs."""
+REGISTRY_BACKENDS = (IN_MEMORY_REDIS, *REDIS_BACKENDS)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     embedded = ["embedded", "embedded on disk"] if metafunc.definition.get_closest_marker("on_disk") else ["embedded"]
     if "stores" in metafunc.fixturenames and "stores" not in metafunc.module.__dict__:
-        # On the embedded Redis these tests take milliseconds, and they check the Lua scripts that production runs.
-        in_memory = pytest.param("embedded", marks=pytest.mark.smoke)
-        metafunc.parametrize("stores", [in_memory, *embedded[1:], *REDIS_BACKENDS], indirect=True)
+        metafunc.parametrize("stores", [IN_MEMORY_REDIS, *embedded[1:], *REDIS_BACKENDS], indirect=True)
     if "backend" in metafunc.fixturenames and "backend" not in metafunc.module.__dict__:
         runs_by_default = metafunc.module.__name__.rpartition(".")[2] in DEFAULT_RABBITMQ_SUITES
         rabbitmq = pytest.param(

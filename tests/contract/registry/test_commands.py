@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from meshq.core.registry.instances import InstanceLoad, InstanceState, OperatorCommands, Pause, select_pauses
 from meshq.core.registry.recovery import LostServiceData
 from tests.contract.registry.backends import (
@@ -57,6 +59,7 @@ async def test_heartbeats_of_a_paused_instance_update_its_load_but_keep_it_pause
     assert actual.last_seen_ms > first_seen_ms + 2 * TTL_MS
 
 
+@pytest.mark.slow
 async def test_version_pause_applies_to_later_instances_until_it_expires(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     await owner.pause_service("orders", "1", "another version", None)
@@ -94,6 +97,7 @@ async def test_restored_service_pause_does_not_overwrite_a_later_resume(registri
     assert select_pauses((await registry.snapshot()).pauses["orders"]) == {}
 
 
+@pytest.mark.slow
 async def test_pause_expiry_notifies_watchers(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     for generation, requester in (

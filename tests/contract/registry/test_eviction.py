@@ -4,6 +4,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
+import pytest
+
 from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.interfaces import Registry
 from tests.contract.registry.backends import (
@@ -36,6 +38,7 @@ def count_states(snapshot: Snapshot) -> Counter[InstanceState]:
     return Counter(i.state for service in snapshot.services.values() for i in service.instances)
 
 
+@pytest.mark.slow
 async def test_expired_instances_are_evicted_on_time_however_many_they_are(registries: RegistryBackend) -> None:
     owner = await registries.connect()
     reader = await registries.connect()
