@@ -282,7 +282,8 @@ async def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
-async def test_late_confirm_is_reported_on_request() -> None:
+@pytest.mark.parametrize(("method", "confirmed"), [(spec.Basic.Ack, "ac"), (spec.Basic.Nack, "c")], ids=["ack", "nack"])
+async def test_late_confirm_is_reported_on_request_unless_it_is_a_nack(method: Any, confirmed: str) -> None:
     async with connect_publisher() as harness:
         copy = Publication(
             exchange=CALLS_EXCHANGE,
@@ -298,8 +299,10 @@ async def test_late_confirm_is_reported_on_request() -> None:
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
         await harness.wait_for_outcomes(2)
         harness.publish("c")
+        harness.broker.send_method(CONFIRM_CHANNEL, method(2, True))
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(3, True))
-        assert (await harness.wait_for_outcomes(4))[2:] == [(name, PublishOutcome.CONFIRMED) for name in "ac"]
+        outcomes = await harness.wait_for_outcomes(2 + len(confirmed))
+        assert outcomes[2:] == [(name, PublishOutcome.CONFIRMED) for name in confirmed]
 
 
 async def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:

@@ -55,6 +55,7 @@ def test_replay_resets_attempts_and_increments_the_replay_count() -> None:
     ("queue", "exchange", "key"),
     [
         (WORK_QUEUE, topology.CALLS_EXCHANGE, "orders.v2.work"),
+        ("meshq.orders.v2.key.0", topology.CALLS_EXCHANGE, "orders.v2.key.0"),
         ("meshq.orders.v2.key.5", topology.CALLS_EXCHANGE, "orders.v2.key.5"),
         ("meshq.orders.v2.call", topology.CALLS_EXCHANGE, "orders.v2.work"),
         (SETTLED, topology.DELAY_EXCHANGE, topology.delay_routing_key(1, SETTLED)),
