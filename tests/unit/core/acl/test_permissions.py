@@ -248,11 +248,23 @@ def redis_access(rules: Sequence[str], key: str) -> str:
     return ""
 
 
+def list_selector_commands(rules: Sequence[str], key: str) -> set[str]:
+    """Return the commands of the Redis ACL selectors that give any access to `key`."""
+    selectors = [rule.strip("()").split() for rule in rules if rule.startswith("(")]
+    return {rule for selector in selectors if redis_access(selector, key) for rule in selector if rule.startswith("+")}
+
+
 @pytest.mark.parametrize(
     ("key", "other_service_access"),
     [
         ("mq:{MESH:SERVICE}:inst", "read"),
         *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("dedup", "callees", "rate", "signing", "checkpoint")),
+        *((f"meshq:MESH:{kind}:{{quota}}:SERVICE:id", "") for kind in ("response", "usage")),
+        *(
+            (f"meshq:MESH:{kind}:{{{history}}}:id", "")
+            for kind in ("job", "jobs")
+            for history in ("SERVICE/billing", "billing/SERVICE")
+        ),
         *(
             (f"meshq:MESH:{kind}:meshq.SERVICE.on.paid.0123abcd}}", "")
             for kind in ("leader:{replay", "offset:{replay", "offset:{started:replay", "offset:{attempts")
@@ -272,6 +284,21 @@ def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(
         (mesh_acl_rules("shop"), ""),
     ):
         assert redis_access(rules, key) == access, rules
+
+
+@pytest.mark.parametrize(
+    ("key", "commands"),
+    [
+        ("meshq:shop:response:{quota}:orders:id", {"+del"}),
+        ("meshq:shop:cancelled:{orders}:parents", {"+fcall", "+sadd"}),
+        ("meshq:shop:dedup:{orders}:id", set()),
+        ("meshq:shop:job:{orders/checkout}:id", set()),
+    ],
+)
+def test_redis_acl_selectors_only_evict_responses_and_add_cancellations_of_another_service(
+    key: str, commands: set[str]
+) -> None:
+    assert list_selector_commands(service_acl_rules("shop", "billing"), key) == commands
 
 
 def test_redis_acl_denies_by_default_and_allows_cluster_commands_only_in_cluster_mode() -> None:
