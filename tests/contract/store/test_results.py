@@ -86,6 +86,27 @@ async def test_default_retention_ends_at_its_maximum(stores: StoreBackend) -> No
     assert await read_job(store, "r") == (SUCCEEDED, None)
 
 
+@pytest.mark.parametrize(
+    "update",
+    [Keep(result_ttl_ms=SHORT_TTL_MS), Report(state=SUCCEEDED, overrides_lease=True, result_ttl_ms=SHORT_TTL_MS)],
+    ids=["waiting parent", "duplicate success"],
+)
+async def test_later_update_does_not_shorten_the_retention_of_a_result(
+    stores: StoreBackend, update: Keep | Report
+) -> None:
+    store = await stores.connect()
+    await finish_job(store, "r", b"result", ttl_ms=600_000)
+    before = await store.get_job("orders", "shop", "r")
+
+    await store.update_jobs("orders", "shop", {"r": update})
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+
+    after, result = await store.get_result("orders", "shop", "r")
+    assert before is not None
+    assert after is not None
+    assert (after.result_until_ms, result) == (before.result_until_ms, b"result")
+
+
 async def test_evicted_job_keeps_its_record_and_result_only_while_they_are_guaranteed(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(
         result_ttl=SHORT_TTL_SECONDS, max_finished_jobs=0, min_finished_jobs=3, evicted_job_ttl=SHORT_TTL_SECONDS

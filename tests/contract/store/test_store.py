@@ -107,6 +107,16 @@ async def test_lease_is_taken_over_once_its_waiters_together_have_seen_no_renewa
     assert await acquire(store, "a") == RUNNING
 
 
+async def test_lease_is_not_taken_over_after_a_gap_in_polling_such_as_a_redis_outage(stores: StoreBackend) -> None:
+    store, stale_seconds = await stores.connect(), 2.0
+    assert await acquire(store, "a") == NEW
+    await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)
+
+    await stores.advance(stale_seconds + 0.1)
+
+    assert (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)).state is KeyState.RUNNING
+
+
 async def test_response_is_stored_even_if_the_idempotency_key_is_not_acquired(stores: StoreBackend) -> None:
     store = await stores.connect()
     await complete(store, "a")

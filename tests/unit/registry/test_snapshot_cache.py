@@ -3,11 +3,13 @@
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
 
 from meshq.core.names import parse_version
+from meshq.core.registry.capture import CaptureCaller, CaptureTable
 from meshq.core.registry.instances import (
     CurrentVersionRecord,
     Instance,
@@ -15,9 +17,11 @@ from meshq.core.registry.instances import (
     InstanceState,
     OperatorCommands,
     Pause,
+    ServicePause,
     ServiceRecord,
     Snapshot,
 )
+from meshq.core.registry.scope import Scope
 from meshq.core.registry.snapshot_codec import CachedSnapshot, decode_snapshot, encode_snapshot
 from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
 from meshq.registry.snapshot_cache import SnapshotCache, get_cache_dir
@@ -75,6 +79,21 @@ def test_snapshot_loaded_from_cache_is_marked_stale(file: SnapshotCache) -> None
     cached = file.load()
     assert cached is not None
     assert cached.snapshot == Snapshot(10, {}, stale=True)
+
+
+def test_every_snapshot_field_survives_encoding() -> None:
+    snapshot = replace(
+        STALE_SNAPSHOT,
+        capture_tables={"meshq-capture-prod_shop": CaptureTable(ports=(), callers=(CaptureCaller(is_strict=True),))},
+        policy_updated_ms={"orders": 5},
+        pauses={"orders": (ServicePause("", Pause("incident", 9), 6), ServicePause("1", None, 7))},
+        scope=Scope(frozenset({"orders"}), "shop", "meshq-capture-prod_"),
+    )
+    empty = Snapshot(0, {})
+    names = [field.name for field in fields(Snapshot) if field.compare]
+    assert [name for name in names if getattr(snapshot, name) == getattr(empty, name)] == [], "set each field above"
+
+    assert decode_snapshot(encode_snapshot(snapshot, 1)) == CachedSnapshot(snapshot, 1)
 
 
 def test_cache_file_is_private_and_its_name_hides_password(file: SnapshotCache) -> None:

@@ -40,6 +40,20 @@ async def test_down_instance_is_forgotten_after_retention_period() -> None:
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is None
 
 
+async def test_evicted_instance_that_resumes_its_heartbeats_outlives_the_retention_period() -> None:
+    clock = ManualClock()
+    registry = create_registry(clock)
+    generation = await registry.register(make_instance())
+    for state in (InstanceState.SUSPECT, InstanceState.DOWN):
+        clock.advance(LEASE_TTL_MS / 1000)
+        assert await count_states(registry) == {state: 1}
+
+    for milliseconds in (DOWN_RETENTION_MS - 1, 1):
+        clock.advance(milliseconds / 1000)
+        await registry.heartbeat("orders", "a", generation, InstanceLoad())
+        assert await count_states(registry) == {InstanceState.READY: 1}
+
+
 async def test_lease_expires_at_exact_millisecond() -> None:
     clock = ManualClock()
     registry = create_registry(clock)
