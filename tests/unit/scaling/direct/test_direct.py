@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -31,6 +32,7 @@ from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.direct.drain_tracker import DRAIN_TIMEOUT_SECONDS, DrainTracker
 from meshq.scaling.direct.scaler import DirectScaler, parse_direct_target, parse_targets
 from meshq.scaling.signals import ScalingSignal
+from tests.support.fakes.deployment import FakeDeployment
 from tests.support.fakes.doubles import until
 from tests.support.fakes.kube_api import DELETION_COST_ANNOTATION, FakeKubeApi, running_kube_api
 
@@ -45,6 +47,7 @@ class FakeSignals:
 
     def __init__(self) -> None:
         self.decisions: dict[str, Decision] = {}
+        self.sample = EMPTY_SAMPLE
         self.error = ""
         self.registry_available_seconds: float | None = None
         self._callbacks: list[Callable[[str], None]] = []
@@ -58,7 +61,7 @@ class FakeSignals:
         service, _, major = topic.partition(".v")
         decision = self.decisions.get(topic)
         return decision and ScalingSignal(
-            service, int(major or 2), topic, f"{major}.0.0", ScalingPolicy(), EMPTY_SAMPLE, decision, 0
+            service, int(major or 2), topic, f"{major}.0.0", ScalingPolicy(), self.sample, decision, 0
         )
 
     def list_service_signals(self, service: str) -> Sequence[ScalingSignal]:
@@ -151,6 +154,11 @@ async def open_scaler(
             await cluster.close()
 
 
+def create_in_memory_scaler(workload: Any, target: ScaleTarget) -> DirectScalerFixture:
+    """Create a scaler of a `FakeDeployment`, which needs no API server."""
+    return DirectScalerFixture(FakeKubeApi(), workload, [target])
+
+
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
@@ -171,6 +179,21 @@ async def test_deployment_follows_the_service_in_its_own_namespace(tmp_path: Pat
             shop.signals.decide(topic, desired)
         await shop.reconcile(9)  # the service without a namespace
         assert shop.replicas == 2
+
+
+@pytest.mark.parametrize(("share", "replicas"), [(0.01, 1), (0.28, 7), (0.5, 13)])
+async def test_workload_of_a_split_gets_its_share_of_the_replicas_rounded_up(share: float, replicas: int) -> None:
+    deployment = FakeDeployment([])
+    await create_in_memory_scaler(deployment, ORDERS._replace(share=share)).reconcile(25)
+    assert deployment.replicas == replicas
+
+
+async def test_stateful_set_is_scaled_down_without_a_drain() -> None:
+    stateful_set = FakeDeployment(["orders-0", "orders-1", "orders-2"])
+    shop = create_in_memory_scaler(stateful_set, ORDERS._replace(kind="StatefulSet"))
+    shop.heartbeat(orders_0=0, orders_1=2, orders_2=3)
+    await shop.reconcile(2)
+    assert (stateful_set.replicas, shop.drain_requests) == (2, [])
 
 
 async def test_scale_down_drains_least_busy_pods_and_deletes_each_when_idle(tmp_path: Path) -> None:
@@ -360,6 +383,15 @@ async def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) 
         assert shop.api.patched_paths() == []
         await shop.reconcile(5, stale=True)
         assert shop.api.patched_paths() == ["deployments/orders/scale"]
+
+
+async def test_no_replica_is_removed_while_some_traffic_is_uncounted() -> None:
+    deployment = FakeDeployment(["orders-0", "orders-1", "orders-2"])
+    shop = create_in_memory_scaler(deployment, ORDERS)
+    for has_uncounted_traffic, replicas in ((True, 3), (False, 1)):
+        shop.signals.sample = Sample(at=0, replicas=3, has_uncounted_traffic=has_uncounted_traffic)
+        await shop.reconcile(1)
+        assert deployment.replicas == replicas
 
 
 # --- errors ---
