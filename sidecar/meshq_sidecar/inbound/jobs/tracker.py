@@ -665,6 +665,9 @@ class JobTracker:
         request = job.message.request
         with suppress(StoreUnavailableError):
             reply = await self._check(job.message, request)
+            is_purged = reply.record is not None and reply.record.cancelled_by == CANCELLED_BY_PURGE
+            if is_purged and job.lease_report is not None and job.message.handle.is_active:
+                return  # a purge lets a running attempt finish, and the record prevents the next one
             if job.message.handle in self._jobs and isinstance(self._react(job, request, reply), CancelRequest):
                 self._interrupt(job, request)
 

@@ -42,7 +42,7 @@ async def test_retrying_event_is_counted_and_purged_after_its_instance_has_stopp
 async def test_running_job_survives_although_its_lease_has_expired(harness: Harness) -> None:
     ocr = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
     shop = await harness.start_client("shop")
-    await shop.send("ocr", headers={"Idempotency-Key": "a"})
+    job_id = await shop.send("ocr", headers={"Idempotency-Key": "a"})
     request = await ocr.app.next_request()
     await ocr.api("PATCH /v1/self", json={"capacity": 0})  # so that a second submission stays in the queue
     await asyncio.sleep(1)
@@ -50,10 +50,30 @@ async def test_running_job_survives_although_its_lease_has_expired(harness: Harn
 
     with harness.faults.outage("store", ocr):
         await asyncio.sleep(15)
-        assert await purge(harness, "ocr") == 1
+        await purge(harness, "ocr")
     await asyncio.sleep(15)
 
     assert ocr.app.in_flight == [request]
+    request.respond(200)
+    assert (await shop.result(job_id)).status == 200
+
+
+async def test_job_of_a_dead_holder_is_cancelled_although_it_has_just_been_redelivered(harness: Harness) -> None:
+    holder = await harness.start("ocr", MESHQ_ORDERED="1")
+    shop = await harness.start_client("shop")
+    await harness.set_route("ocr", limits=[{"rate": "1/m"}])
+    job_id = await shop.send("ocr", headers={"Meshq-Key": "a"})
+    await holder.app.next_request()
+    await holder.kill()
+    await asyncio.sleep(15)
+    successor = await harness.start("ocr", MESHQ_ORDERED="1")  # it keeps the job until the rate allows it
+    await asyncio.sleep(1)
+
+    assert await purge(harness, "ocr") == 1
+
+    await asyncio.sleep(70)
+    assert (await shop.result(job_id)).status == 410
+    assert not successor.app.requests
 
 
 async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
