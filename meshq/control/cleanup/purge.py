@@ -205,10 +205,7 @@ class Purge:
         self._other_job_count = max(0, limited_count - already_counted) + delayed_count
 
     async def _cancel_other_jobs(self, majors: Sequence[int] | None, deadline: float) -> None:
-        """Cancel the jobs that still wait after the queues were purged. `majors` is None for the whole service.
-
-        These include the jobs whose lease has expired. A holder that has only lacked Redis still finishes its attempt.
-        """
+        """Cancel the jobs that still wait after the queues were purged. `majors` is None for the whole service."""
         query = JobQuery(service=self.service, states=UNFINISHED_STATES - {JobState.RUNNING})
         async for page in iter_job_pages(self.store, query, self.started_ms):
             self._check_deadline(deadline)
@@ -223,6 +220,8 @@ class Purge:
 
     def _should_cancel(self, record: JobRecord, majors: Sequence[int] | None) -> bool:
         if record.created_ms > self.started_ms or record.cancelled_by:
+            return False
+        if record.state == JobState.RUNNING:  # its lease has expired, but its holder may only have lacked Redis
             return False
         if majors is None:
             return True

@@ -377,6 +377,10 @@ class JobTracker:
         assert reply is not None
         return reply
 
+    async def read_record(self, message: Message) -> JobRecord | None:
+        """Return the record of a message's job, if it has one. Raises `StoreUnavailableError`."""
+        return (await self._check(message, message.request)).record
+
     async def cancel_purged(self, inner: Serve, message: Message) -> Attempt:
         """Cancel a job whose message was purged, unless the message may be only a copy. `acquire` then decides."""
         job = self._jobs[message.handle]
@@ -665,9 +669,6 @@ class JobTracker:
         request = job.message.request
         with suppress(StoreUnavailableError):
             reply = await self._check(job.message, request)
-            is_purged = reply.record is not None and reply.record.cancelled_by == CANCELLED_BY_PURGE
-            if is_purged and job.lease_report is not None and job.message.handle.is_active:
-                return  # a purge lets a running attempt finish, and the record prevents the next one
             if job.message.handle in self._jobs and isinstance(self._react(job, request, reply), CancelRequest):
                 self._interrupt(job, request)
 

@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Awaitable
 
 from meshq.core.delivery.decisions import DropRequest
+from meshq.core.jobs.record import JobRecord
+from meshq.core.names import get_topic_major
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
@@ -18,12 +20,31 @@ PURGE_CHECK_SECONDS = 5.0
 
 
 def drop_purged(context: InboundContext, jobs: JobTracker, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    if not _is_purged(context, message):
+    cutoff_ms = _get_cutoff_ms(context, message)
+    if cutoff_ms is None:
         return inner(message)
     if message.source.holds_jobs and message.reply_to:
-        return jobs.cancel_purged(inner, message)
+        return _cancel_purged_job(context, jobs, inner, message, cutoff_ms)
+    if not _is_purged(context, message):
+        return inner(message)
     context.metrics.count("purged")
     return end_early(Attempt(message.request, DropRequest()))
+
+
+async def _cancel_purged_job(
+    context: InboundContext, jobs: JobTracker, inner: Serve, message: Message, cutoff_ms: int
+) -> Attempt:
+    if _is_purged(context, message) or _has_started_before(await jobs.read_record(message), message, cutoff_ms):
+        return await jobs.cancel_purged(inner, message)
+    return await inner(message)
+
+
+def _has_started_before(record: JobRecord | None, message: Message, cutoff_ms: int) -> bool:
+    """Return whether the record proves an earlier arrival. The message of a lost or drained attempt carries none."""
+    if record is None or record.replays != message.request.replays:
+        return False
+    is_same_major = record.version.startswith(f"{get_topic_major(message.source.topic)}.")
+    return is_same_major and 0 < record.started_ms < cutoff_ms
 
 
 async def wait_for_backoff(context: InboundContext, message: Message, seconds: float) -> None:
@@ -38,12 +59,19 @@ async def wait_for_backoff(context: InboundContext, message: Message, seconds: f
 
 
 def _is_purged(context: InboundContext, message: Message) -> bool:
+    cutoff_ms = _get_cutoff_ms(context, message)
+    arrival = message.get_arrival(context.clock)
+    return cutoff_ms is not None and arrival is not None and arrival.at_ms < cutoff_ms
+
+
+def _get_cutoff_ms(context: InboundContext, message: Message) -> int | None:
+    """Return the mesh time before which the message must have arrived to be purged, or None if no purge can cover it."""
     watermark_ms = context.policy.get_purge_watermark(message.handle.delivery.queue)
     if watermark_ms is None:
-        return False
+        return None
     # The acceptance is later than the arrival if a delayed job's body had to be uploaded first.
     if message.request.durable_options.accepted_ms >= watermark_ms or message.source.external_queue:
-        return False
-    arrival = message.get_arrival(context.clock)
-    was_clock_set_back = context.clock.mesh_ms() + CLOCK_MARGIN_MS < watermark_ms
-    return arrival is not None and arrival.at_ms + CLOCK_MARGIN_MS < watermark_ms and not was_clock_set_back
+        return None
+    cutoff_ms = watermark_ms - CLOCK_MARGIN_MS
+    was_clock_set_back = context.clock.mesh_ms() < cutoff_ms
+    return None if was_clock_set_back else cutoff_ms

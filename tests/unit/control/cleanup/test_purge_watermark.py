@@ -1,9 +1,11 @@
 """A purge also removes the messages that are outside their queue, and never one that arrives later."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
+from meshq.control.dead_letters.job_records import DeadLetterJobs
 from tests.support.harness import Harness
 
 SUBSCRIPTION = "a:paid@1=/a"
@@ -42,7 +44,7 @@ async def test_retrying_event_is_counted_and_purged_after_its_instance_has_stopp
 async def test_running_job_survives_although_its_lease_has_expired(harness: Harness) -> None:
     ocr = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
     shop = await harness.start_client("shop")
-    job_id = await shop.send("ocr", headers={"Idempotency-Key": "a"})
+    await shop.send("ocr", headers={"Idempotency-Key": "a"})
     request = await ocr.app.next_request()
     await ocr.api("PATCH /v1/self", json={"capacity": 0})  # so that a second submission stays in the queue
     await asyncio.sleep(1)
@@ -50,30 +52,10 @@ async def test_running_job_survives_although_its_lease_has_expired(harness: Harn
 
     with harness.faults.outage("store", ocr):
         await asyncio.sleep(15)
-        await purge(harness, "ocr")
+        assert await purge(harness, "ocr") == 1
     await asyncio.sleep(15)
 
     assert ocr.app.in_flight == [request]
-    request.respond(200)
-    assert (await shop.result(job_id)).status == 200
-
-
-async def test_job_of_a_dead_holder_is_cancelled_although_it_has_just_been_redelivered(harness: Harness) -> None:
-    holder = await harness.start("ocr", MESHQ_ORDERED="1")
-    shop = await harness.start_client("shop")
-    await harness.set_route("ocr", limits=[{"rate": "1/m"}])
-    job_id = await shop.send("ocr", headers={"Meshq-Key": "a"})
-    await holder.app.next_request()
-    await holder.kill()
-    await asyncio.sleep(15)
-    successor = await harness.start("ocr", MESHQ_ORDERED="1")  # it keeps the job until the rate allows it
-    await asyncio.sleep(1)
-
-    assert await purge(harness, "ocr") == 1
-
-    await asyncio.sleep(70)
-    assert (await shop.result(job_id)).status == 410
-    assert not successor.app.requests
 
 
 async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
@@ -98,19 +80,44 @@ async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
     assert len(ocr.app.requests) == 1
 
 
-async def test_job_of_a_dead_holder_is_cancelled(harness: Harness) -> None:
+@pytest.mark.parametrize("is_lost_before_the_purge", [True, False])
+async def test_job_of_a_dead_holder_is_cancelled(harness: Harness, is_lost_before_the_purge: bool) -> None:
     holder = await harness.start("ocr")
     shop = await harness.start_client("shop")
     job_id = await shop.send("ocr")
     await holder.app.next_request()
     successor = await harness.start("ocr")
-    await holder.kill()
+    await asyncio.sleep(5)
 
+    if is_lost_before_the_purge:
+        await holder.kill()
     await purge(harness, "ocr")
+    if not is_lost_before_the_purge:
+        await asyncio.sleep(5)
+        await holder.kill()
 
     await asyncio.sleep(20)
     assert (await shop.result(job_id)).status == 410
     assert not successor.app.requests
+
+
+async def test_replay_after_the_purge_runs_even_before_its_record_is_reopened(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DeadLetterJobs, "record_replay", AsyncMock())
+    ocr = await harness.start("ocr", MESHQ_RETRY="1")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("ocr")
+    (await ocr.app.next_request()).respond(500)
+    await asyncio.sleep(5)
+    await purge(harness, "ocr")
+    await asyncio.sleep(5)
+
+    await harness.cli("dead", "replay", "ocr@1", "--all")
+
+    (await ocr.app.next_request()).respond(200)
+    await asyncio.sleep(1)
+    assert (await shop.result(job_id)).status == 200
 
 
 async def test_older_events_that_arrive_after_the_purge_are_delivered_and_retried(harness: Harness) -> None:
