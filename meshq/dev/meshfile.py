@@ -132,7 +132,7 @@ BrokerUrl = Annotated[str, _url_validator(BROKER_SCHEMES, "amqp://user:password@
 RegistryUrl = Annotated[str, _url_validator(REGISTRY_SCHEMES, "redis://host:6379/0")]
 EnvValue = Annotated[str, BeforeValidator(_parse_env_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _UNCONSTRAINED_SCHEMA = WithJsonSchema({})
-"""Marks values that the sidecar's own parsers validate. scripts/docs/reference/schemas.py adds their schemas."""
+"""Marks values that the sidecar's own parsers validate. scripts/docs/schemas.py adds their schemas."""
 PodOnlySetting = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
 """A key that is always rejected, with an explanation instead of the error for an unknown key."""
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
+
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
 VALID_APP, INVALID_APP = HERE / "user_app.py", HERE / "wrong_app.py"
 TypeChecker = Callable[[Path, Path], set[int]]
 
