@@ -136,7 +136,9 @@ def _accumulate(
 def _update_cold_start_timer(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
     """Set `first_in_flight_at` when a cold start begins, keep it while the cold start lasts, and then clear it."""
     has_completed_messages = service_times.message_count > 0
-    if has_completed_messages or not sample.in_flight:
+    # A job that waits for its children occupies no slot, so its time matters only if a backlog waits behind it.
+    timed_count = sample.in_flight if sample.waiting else sample.in_flight_without_streams
+    if has_completed_messages or not timed_count:
         return replace(service_times, first_in_flight_at=None)
     if service_times.first_in_flight_at is None:
         return replace(service_times, first_in_flight_at=sample.at)
