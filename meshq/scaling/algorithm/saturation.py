@@ -86,7 +86,7 @@ def _is_limited_by_streams(sample: Sample) -> bool:
 def _evaluate_scale_up_trial(
     history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float
 ) -> ScalingHistory:
-    service_seconds = estimate_service_seconds(history.service_times, sample.at)
+    service_seconds = estimate_service_seconds(history.service_times, sample)
     added_slots = _count_slots(sample) - trial.slots_before
     if service_seconds is None or added_slots <= 0:
         return replace(history, scale_up_trial=None)

@@ -136,16 +136,27 @@ def _accumulate(
 def _update_cold_start_timer(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
     """Set `first_in_flight_at` when a cold start begins, keep it while the cold start lasts, and then clear it."""
     has_completed_messages = service_times.message_count > 0
-    # A job that waits for its children occupies no slot, so its time matters only if a backlog waits behind it.
-    timed_count = sample.in_flight if sample.waiting else sample.in_flight_without_streams
-    if has_completed_messages or not timed_count:
+    if has_completed_messages or not sample.in_flight:
         return replace(service_times, first_in_flight_at=None)
     if service_times.first_in_flight_at is None:
         return replace(service_times, first_in_flight_at=sample.at)
     return service_times
 
 
-def estimate_service_seconds(service_times: ServiceTimes, now: float) -> float | None:
+def _split_cold_start(service_times: ServiceTimes, sample: Sample) -> tuple[float, float]:
+    """Return for how many seconds the first messages have occupied a slot, and for how many they were open without one.
+
+    A stream, or a job that waits for its children, occupies no slot. By Little's law, the times in the two states are
+    in the same ratio as the numbers of messages in them.
+    """
+    if service_times.first_in_flight_at is None or not sample.in_flight:
+        return 0.0, 0.0
+    elapsed_seconds = max(0.0, sample.at - service_times.first_in_flight_at)
+    slot_seconds = elapsed_seconds * (sample.in_flight_without_streams / sample.in_flight)
+    return slot_seconds, elapsed_seconds - slot_seconds
+
+
+def estimate_service_seconds(service_times: ServiceTimes, sample: Sample) -> float | None:
     """Return the mean service time in seconds, or None if it is unknown.
 
     Until the first message completes, its elapsed processing time is used.
@@ -153,14 +164,16 @@ def estimate_service_seconds(service_times: ServiceTimes, now: float) -> float |
     if service_times.message_count > 0:
         mean_seconds = max(MIN_SERVICE_SECONDS, service_times.busy_seconds / service_times.message_count)
         return _adjust_for_slowdown(service_times, mean_seconds)
-    if service_times.first_in_flight_at is None or now <= service_times.first_in_flight_at:
-        return None
-    return now - service_times.first_in_flight_at
+    slot_seconds, stream_seconds = _split_cold_start(service_times, sample)
+    return max(MIN_SERVICE_SECONDS, slot_seconds) if slot_seconds or stream_seconds else None
 
 
-def estimate_stream_seconds(service_times: ServiceTimes) -> float:
-    """Return the mean time per message for which a streamed response stays open, in seconds."""
-    return service_times.stream_seconds / service_times.message_count if service_times.message_count > 0 else 0.0
+def estimate_stream_seconds(service_times: ServiceTimes, sample: Sample) -> float:
+    """Return the mean time for which a message stays open without occupying a slot, in seconds."""
+    if service_times.message_count > 0:
+        return service_times.stream_seconds / service_times.message_count
+    _, stream_seconds = _split_cold_start(service_times, sample)
+    return stream_seconds
 
 
 def estimate_variation(service_times: ServiceTimes) -> float:

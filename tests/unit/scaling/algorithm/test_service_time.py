@@ -52,7 +52,7 @@ class ReportingApp:
 
     @property
     def service_time(self) -> float | None:
-        return estimate_service_seconds(self.times, self.sample.at)
+        return estimate_service_seconds(self.times, self.sample)
 
 
 def test_service_time_is_mean_over_handled_messages() -> None:
@@ -188,7 +188,7 @@ def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, 
         sample = replace(IDLE_SAMPLE, at=at, dequeued=dequeued, waiting=waiting, in_flight=10, slots=10.0, ready=1)
         times = record_throughput(times, sample)
         dequeued += rate * SAMPLE_INTERVAL_SECONDS
-    return estimate_service_seconds(times, at)
+    return estimate_service_seconds(times, sample)
 
 
 def test_service_time_estimate_rises_when_throughput_falls_during_a_backlog() -> None:

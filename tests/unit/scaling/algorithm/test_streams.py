@@ -77,18 +77,18 @@ def test_queued_long_streams_get_one_replica_for_every_four_and_keep_it() -> Non
     assert service.group.decision.reason == "40 open streams keep 10 replicas busy"
 
 
-@pytest.mark.parametrize(("waiting", "needs_more_replicas"), [(0, False), (100, True)])
-def test_first_parents_that_wait_for_children_add_replicas_only_if_they_hold_up_a_backlog(
-    waiting: int, needs_more_replicas: bool
+@pytest.mark.parametrize(("waiting", "needed"), [(0, 1), (96, 13)])
+def test_first_parents_that_wait_for_children_count_against_the_limit_of_open_requests(
+    waiting: int, needed: int
 ) -> None:
     group = SimulatedGroup(ScalingPolicy(max=100), 0.01, slots=1, max_open=8)
     group.take_sample(0)
 
     decisions = [
-        group.take_sample(0, waiting=waiting, in_flight=4, open_streams=4, unacked_streams=4) for _ in range(12)
+        group.take_sample(0, waiting=waiting, in_flight=8, open_streams=8, unacked_streams=8) for _ in range(24)
     ]
 
-    assert any((decision.desired or 0) > 1 for decision in decisions) == needs_more_replicas
+    assert max(decision.desired or 0 for decision in decisions) == needed
 
 
 @pytest.mark.slow
