@@ -25,7 +25,7 @@ def drop_purged(context: InboundContext, jobs: JobTracker, inner: Serve, message
         return inner(message)
     if message.source.holds_jobs and message.reply_to:
         return _cancel_purged_job(context, jobs, inner, message, cutoff_ms)
-    if not _is_purged(context, message):
+    if not _has_arrived_before(context, message, cutoff_ms):
         return inner(message)
     context.metrics.count("purged")
     return end_early(Attempt(message.request, DropRequest()))
@@ -34,9 +34,17 @@ def drop_purged(context: InboundContext, jobs: JobTracker, inner: Serve, message
 async def _cancel_purged_job(
     context: InboundContext, jobs: JobTracker, inner: Serve, message: Message, cutoff_ms: int
 ) -> Attempt:
-    if _is_purged(context, message) or _has_started_before(await jobs.read_record(message), message, cutoff_ms):
+    if _has_arrived_before(context, message, cutoff_ms):
+        return await jobs.cancel_purged(inner, message)
+    record = await jobs.read_record(message)
+    if _has_started_before(record, message, cutoff_ms):
         return await jobs.cancel_purged(inner, message)
     return await inner(message)
+
+
+def _has_arrived_before(context: InboundContext, message: Message, cutoff_ms: int) -> bool:
+    arrival = message.get_arrival(context.clock)
+    return arrival is not None and arrival.at_ms < cutoff_ms
 
 
 def _has_started_before(record: JobRecord | None, message: Message, cutoff_ms: int) -> bool:
@@ -60,8 +68,7 @@ async def wait_for_backoff(context: InboundContext, message: Message, seconds: f
 
 def _is_purged(context: InboundContext, message: Message) -> bool:
     cutoff_ms = _get_cutoff_ms(context, message)
-    arrival = message.get_arrival(context.clock)
-    return cutoff_ms is not None and arrival is not None and arrival.at_ms < cutoff_ms
+    return cutoff_ms is not None and _has_arrived_before(context, message, cutoff_ms)
 
 
 def _get_cutoff_ms(context: InboundContext, message: Message) -> int | None:

@@ -101,6 +101,25 @@ async def test_job_of_a_dead_holder_is_cancelled(harness: Harness, is_lost_befor
     assert not successor.app.requests
 
 
+async def test_job_of_a_dead_holder_is_cancelled_although_its_successor_lacks_redis(harness: Harness) -> None:
+    holder = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("ocr")
+    await holder.app.next_request()
+    successor = await harness.start("ocr")
+    await asyncio.sleep(5)
+    await purge(harness, "ocr")
+    await asyncio.sleep(5)
+
+    with harness.faults.outage("store", successor):
+        await holder.kill()
+        await asyncio.sleep(20)
+
+    await asyncio.sleep(20)
+    assert (await shop.result(job_id)).status == 410
+    assert not successor.app.requests
+
+
 async def test_replay_after_the_purge_runs_even_before_its_record_is_reopened(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
