@@ -181,8 +181,8 @@ conformance: $(test-packages) need-kubernetes  ## Run the Gateway API conformanc
 	@$(alone) $(bin)/python -m tests.third_party.conformance $(ARGS)
 
 # Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm).
-migration: $(test-packages) $(servers) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
-	@$(servers-path) $(alone) $(bin)/python -m tests.third_party.migration $(ARGS)
+migration: need-bench-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
+	@$(servers-path) MESHQ_TEST_SERVERS=installed $(alone) $(bin)/python -m tests.third_party.migration $(ARGS)
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
 bench.messaging := build/bench/.installed build/moleculer/node_modules build/peers need-bench-servers need-nginx

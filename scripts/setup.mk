@@ -212,4 +212,4 @@ build/migration/shop: $(wildcard $(shop)/*.go) $(shop)/go.sum
 	@go build -C $(shop) -o $(CURDIR)/$@
 
 build/migration/java/shop-1.jar: $(shop)/Shop.java $(shop)/pom.xml
-	@mvn --quiet --batch-mode --file $(shop) package
+	@mvn --quiet --batch-mode --file $(shop) -Dbuild.dir=$(abspath $(@D)) package
