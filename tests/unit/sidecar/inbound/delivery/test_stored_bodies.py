@@ -492,6 +492,27 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
     assert await job.result() == BODY[::-1]
 
 
+@pytest.mark.slow
+async def test_sdk_result_waits_for_the_store_without_running_again(harness: Harness, store: Path) -> None:
+    shop, orders = await harness.start_client("shop"), await harness.start_client("orders")
+    service = Service("orders", mesh=orders.sdk())
+    result = bytes(8_000_000)
+    run_count = 0
+
+    @service.post("/export")
+    async def export() -> fastapi.Response:
+        nonlocal run_count
+        run_count += 1
+        return fastapi.Response(result, media_type="application/octet-stream")
+
+    await orders.serve(service)
+    with outage(store):
+        call_id = await shop.send("orders", "POST /export")
+        await asyncio.sleep(700)  # longer than the job's timeout
+
+    assert ((await shop.result(call_id)).body, run_count) == (result, 1)
+
+
 @pytest.mark.parametrize(
     "response",
     [
