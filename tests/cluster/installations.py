@@ -5,6 +5,8 @@ The cluster holds one installation at a time. Its name is recorded in the cluste
 
 import hashlib
 import json
+import os
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -174,9 +176,14 @@ def get_chart_options(values: Mapping[str, str] | None = None) -> list[str]:
     return to_set_options({**repository, **(values or {})})
 
 
+def get_install_options(values: Mapping[str, str] | None = None) -> list[str]:
+    """Return the options of the default installation: INSTALL_OPTIONS, and these values."""
+    return [*shlex.split(os.environ.get("INSTALL_OPTIONS", "")), *get_chart_options(values)]
+
+
 def apply_chart(values: Mapping[str, str] | None = None) -> list[Object]:
     """Run `meshq install | kubectl apply -f -`, and return the applied objects."""
-    manifests = meshq("install", *get_chart_options(values))
+    manifests = meshq("install", *get_install_options(values))
     kubectl("apply", "-f", "-", stdin=manifests)
     return [item for item in yaml.safe_load_all(manifests) if item]
 

@@ -956,7 +956,7 @@ def test_uninstall_leaves_working_cluster(mesh: None, report: Report) -> None:
     wait_for_rollouts(MESHQ)
 
     started = time.monotonic()
-    manifests = meshq("uninstall", "--prepare", *installations.get_chart_options(values))
+    manifests = meshq("uninstall", "--prepare", *installations.get_install_options(values))
     kubectl("delete", "--ignore-not-found", "-f", "-", stdin=manifests)
     installations.assert_uninstalled()
     report(f"uninstalled and verified in {time.monotonic() - started:.0f} s")
