@@ -110,7 +110,7 @@ def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSi
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
         f"Measured on {describe_hardware()}, which all processes share, including three RabbitMQ nodes. Each call "
-        f"passes two sidecars or proxies, with TLS. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
+        f"through meshq passes two sidecars, with TLS. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
         "See [Benchmarks](docs/reference/benchmarks.md) for the method."
     )
     replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})
