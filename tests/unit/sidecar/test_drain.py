@@ -176,6 +176,21 @@ async def test_instance_is_reported_as_draining_and_then_deregistered_on_shutdow
     assert await states() == []
 
 
+async def test_instance_deregisters_before_it_waits_for_callers_to_reconnect(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    await checkout.call("orders", "POST /")
+    with harness.faults.outage("broker", orders):  # its broker node is drained together with it
+        await asyncio.sleep(1)
+
+    shutdown = orders.terminate()
+    await asyncio.sleep(2)  # the rest of a grace period that jobs have used up
+
+    assert not shutdown.done()
+    assert (await checkout.request("GET /v1/services/orders")).json()["instances"] == []
+
+
 async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await checkout.api("POST /v1/self/drain")
