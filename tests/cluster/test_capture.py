@@ -375,6 +375,15 @@ def test_restricted_namespace_is_captured_only_with_the_cni_plugin(staging: None
     restart_caller()
     assert is_direct(web.send(url))
 
-    # Without meshq, running pods fall back to their Services.
-    kubectl("delete", "--ignore-not-found", "--wait=false", "-f", "-", stdin=meshq("uninstall", "--profile=dev"))
-    wait_for(lambda: shop.send(URL), "a direct call", is_direct)
+
+def test_calls_pass_through_after_uninstalling_unless_the_target_declares_a_concurrency() -> None:
+    installations.invalidate()
+    unlimited_url = "http://catalog/work"
+    apply(*make_app("catalog"))
+    wait_for_capture(unlimited_url)
+    wait_for_capture()
+
+    kubectl("delete", "--ignore-not-found", "-f", "-", stdin=meshq("uninstall", "--profile=dev"))
+
+    wait_for(lambda: shop.send(unlimited_url), "a direct call", is_direct)
+    wait_for(lambda: shop.send(URL), "a call to `orders` to fail closed", lambda response: response.status == 503)
