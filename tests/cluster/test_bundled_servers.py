@@ -195,10 +195,12 @@ def test_cli_needs_only_kubeconfig(mesh: None) -> None:
 
 def test_dashboard_needs_only_kubeconfig(mesh: None) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with background(meshq_command("dashboard", "--no-open"), r"http://127\.0\.0\.1:\d+") as match:
-        with opener.open(match[0], timeout=30) as page:
+    with background(meshq_command("dashboard", "--no-open"), r"(http://127\.0\.0\.1:\d+)/#token=(\S+)\s") as match:
+        url, session_key = match.groups()
+        with opener.open(url, timeout=30) as page:
             assert b"<html" in page.read()
-        with opener.open(f"{match[0]}/v1/services", timeout=30) as services:
+        opener.addheaders = [("Meshq-Token", session_key)]  # with the production profile, reads need it too
+        with opener.open(f"{url}/v1/services", timeout=30) as services:
             assert "orders" in {service["name"] for service in json.load(services)}
 
 
