@@ -14,7 +14,7 @@ import redis
 
 from meshq import backends
 from meshq.core.delivery.idempotency import IdempotencyKey
-from meshq.core.jobs.record import JobState
+from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
@@ -193,6 +193,17 @@ async def test_registry_and_store_work_on_redis_cluster(redis_cluster: RedisClus
         with node.client() as client:
             filled.append(client.dbsize())
     assert all(filled), "every server has some"
+
+
+async def test_forged_history_name_does_not_fail_listings_on_redis_cluster(redis_cluster: RedisCluster) -> None:
+    redis_cluster.flush()
+    histories_key = "meshq:test:{quota}:jobs"
+    async with open_registry_and_store(redis_cluster.url) as (_, store):
+        await store.update_jobs("orders", "shop", {"shop-1": Accept()})
+        with redis_cluster.owner(histories_key).client() as client:
+            client.hset(histories_key, "}/evil", "1")
+        jobs, _ = await store.list_jobs(JobQuery(), now_ms=7)
+    assert [job.id for job in jobs] == ["shop-1"]
 
 
 async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisCluster) -> None:

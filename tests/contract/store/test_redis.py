@@ -415,10 +415,12 @@ async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_ot
     for caller in ("evil", "shop"):
         await store.update_jobs("orders", caller, {f"{caller}-1": Accept()})
     async with stores.redis() as client:
-        await client.set("meshq:test:jobs:{orders/evil}:unfinished", "not an index")
+        for index in ("unfinished", "waiting"):
+            await client.set(f"meshq:test:jobs:{{orders/evil}}:{index}", "not an index")
     jobs, gaps = await store.list_jobs(JobQuery(), 7)
     assert ([job.id for job in jobs], gaps.missed_ms) == (["shop-1"], 7)
     assert (await store.count_jobs(JobQuery(), 7))[JobState.QUEUED] == 1
+    assert await store.count_waiting_jobs(JobQuery(), 7) == []
 
 
 @pytest.mark.parametrize("new_field", ["", 0])

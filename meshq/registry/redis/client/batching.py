@@ -21,9 +21,9 @@ import msgpack
 from msgspec import Struct
 from redis.exceptions import OutOfMemoryError
 
-from meshq.interfaces import StoreFullError, StoreUnavailableError
+from meshq.interfaces import StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.client.connection import RedisCommand, RedisEndpoint, limit_call
-from meshq.registry.redis.client.errors import REDIS_ERRORS
+from meshq.registry.redis.client.errors import REDIS_ERRORS, is_data_error
 from meshq.registry.redis.scripts import CALL_TIMEOUT_SECONDS, FunctionCall, call_functions
 from meshq.runtime.tasks import BackgroundTasks
 
@@ -173,8 +173,7 @@ class RedisBatcher:
             raise
         for group, reply in zip(groups, replies, strict=True):
             if isinstance(reply, Exception):
-                error_type = StoreFullError if isinstance(reply, OutOfMemoryError) else StoreUnavailableError
-                self._fail_calls(group, self._describe_error(reply), error_type)
+                self._fail_calls(group, self._describe_error(reply), _get_error_type(reply))
             else:
                 _distribute_replies(group, msgpack.unpackb(reply, raw=True))
 
@@ -212,6 +211,12 @@ class RedisBatcher:
         except REDIS_ERRORS as error:
             return self._endpoint.describe_error(error, self._ping_timeout)
         return ""
+
+
+def _get_error_type(reply: Exception) -> type[StoreUnavailableError]:
+    if isinstance(reply, OutOfMemoryError):
+        return StoreFullError
+    return StoreDataError if is_data_error(reply) else StoreUnavailableError
 
 
 def _build_function_call(group: list[_PendingCall]) -> FunctionCall:

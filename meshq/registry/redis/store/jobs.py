@@ -58,7 +58,7 @@ from meshq.core.jobs.updates import (
     has_large_result,
     list_cancelled_parents,
 )
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import StoreDataError, StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
 from meshq.registry.redis.store.job_prelude import RESULT_SUFFIX
 
@@ -247,8 +247,7 @@ class RedisJobHistory:
         for history in await self._list_histories(JobQuery()):
             try:
                 missed_ms = await self._trim(history, closed_until_ms=0)
-            except StoreUnavailableError:
-                await self._raise_if_redis_is_down(JobQuery())
+            except StoreDataError:
                 continue
             if missed_ms:
                 service, _, caller = history.partition("/")
@@ -300,8 +299,7 @@ class RedisJobHistory:
             for index_kind in _select_indexes(query):
                 try:
                     matches, history_gaps = await self._scan(history, index_kind, remaining_query, now_ms)
-                except (StoreUnavailableError, ValueError):
-                    await self._raise_if_redis_is_down(query)
+                except (StoreDataError, ValueError):
                     gaps.append(HistoryGaps(missed_ms=now_ms))
                     continue
                 jobs |= _index_jobs(matches)
@@ -323,8 +321,7 @@ class RedisJobHistory:
             service, _, _ = history.partition("/")
             try:
                 jobs, gaps = await self._scan(history, index_kind, page_query, now_ms)
-            except (StoreUnavailableError, ValueError):
-                await self._raise_if_redis_is_down(query)
+            except (StoreDataError, ValueError):
                 yield ScannedJobs(service, jobs=[], gaps=HistoryGaps(missed_ms=now_ms))
                 continue
             job_count += len(jobs)
@@ -340,10 +337,8 @@ class RedisJobHistory:
         """Count the matching jobs of all histories. An unreadable history is skipped."""
         counts = Counter[JobState]()
         for history in await self._list_histories(query):
-            try:
+            with suppress(StoreDataError, ValueError):
                 counts += await self._count_in(history, query, now_ms)
-            except (StoreUnavailableError, ValueError):
-                await self._raise_if_redis_is_down(query)
         return {state: counts[state] for state in JobState}
 
     async def _count_in(self, history: str, query: JobQuery, now_ms: int) -> Counter[JobState]:
@@ -359,18 +354,16 @@ class RedisJobHistory:
     async def count_waiting(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
         histories = await self._list_histories(query)
         results = await asyncio.gather(*(self._count_waiting_in(history, now_ms) for history in histories))
-        if None in results:
-            await self._raise_if_redis_is_down(query)
-        return sorted(count for counts in results for count in counts or ())
+        return sorted(count for counts in results for count in counts)
 
-    async def _count_waiting_in(self, history: str, now_ms: int) -> list[WaitingJobs] | None:
-        """Return None if the history is unreadable."""
+    async def _count_waiting_in(self, history: str, now_ms: int) -> list[WaitingJobs]:
+        """An unreadable history has no counts."""
         keys = [self._history_key(history, "waiting")]
         earliest_end = format_cursor_time(now_ms + 1)
         try:
             (groups,) = await self._batcher.call("count_waiting_jobs", history, keys, (earliest_end,))
-        except StoreUnavailableError:
-            return None
+        except StoreDataError:
+            return []
         service, _, caller = history.partition("/")
         limited = {major: count for kind, major, count in groups if kind == b"limited"}
         delayed = {major: count for kind, major, count in groups if kind == b"delayed"}
@@ -379,10 +372,6 @@ class RedisJobHistory:
             for major in limited | delayed
         ]
 
-    async def _raise_if_redis_is_down(self, query: JobQuery) -> None:
-        """Tell an outage from one unreadable history, by repeating a read that depends on no history's keys."""
-        await self._list_histories(query)
-
     async def _list_histories(self, query: JobQuery) -> list[str]:
         """Return the names of the histories that can have matching jobs."""
         (raw_names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
@@ -390,7 +379,9 @@ class RedisJobHistory:
         for raw_name in raw_names:
             history = raw_name.decode(errors="replace")
             service, _, caller = history.partition("/")
-            if query.matches_history(service, caller):
+            # Any service can add a name. One that makes the hash tag empty would fail every scan of a Redis Cluster.
+            has_hash_tag = history.partition("}")[0] != ""
+            if has_hash_tag and query.matches_history(service, caller):
                 histories.append(history)
         return histories
 

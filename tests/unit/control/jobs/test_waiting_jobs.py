@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from meshq.core.jobs.record import JobRecord, JobState
+from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.updates import Cancel, Defer, Report
 from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import StoreUnavailableError
@@ -89,6 +89,17 @@ async def test_waiting_jobs_block_retirement_until_they_are_purged(harness: Harn
 
     assert (await harness.control("POST /v1/retire/ocr@1", json={"force": True})).status == 200
     assert [stats.queue for stats in await harness.list_queues() if ".ocr." in stats.queue] == []
+
+
+async def test_count_fails_instead_of_omitting_jobs_while_the_store_reconnects(harness: Harness) -> None:
+    """Its connection for scans works at once. A count of 0 would let the control plane delete queues and bodies."""
+    _, _, job_ids = await start_backlog(harness)
+    store = harness.connect_store()
+    with harness.faults.outage("store"), pytest.raises(StoreUnavailableError):
+        await store.get_job("ocr", "shop", job_ids[0])
+
+    with pytest.raises(StoreUnavailableError):
+        await store.count_waiting_jobs(JobQuery(), harness.now_ms)
 
 
 async def test_caller_outside_the_allow_list_cannot_feign_waiting_jobs(harness: Harness) -> None:
