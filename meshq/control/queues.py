@@ -38,6 +38,17 @@ class QueueReading(NamedTuple):
     overflows: Sequence[Overflow] = ()
     waiting_jobs: WaitingTotals | None = None
     retries: Mapping[RetryBucket, int] = MappingProxyType({})
+    registry_error: str = ""
+    """Why some of the registry's data is missing, or "" if all of it was read."""
+
+    @property
+    def registry_warning(self) -> str:
+        if not self.registry_error:
+            return ""
+        return (
+            "the counts may be too low, because only Redis has those of limited and delayed jobs, retries and calls "
+            f"that wait at their callers: {self.registry_error}"
+        )
 
     def to_rows(self, *, include_all: bool) -> list[dict[str, Any]]:
         all_stats = add_overflows(add_unqueued_calls(self.broker_stats, self.reports), self.overflows)

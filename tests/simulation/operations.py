@@ -70,7 +70,9 @@ async def inspect(cluster: Cluster) -> None:
     if queues.status == 200 and cluster.history.now < started_at + 1:
         states = {job["id"]: job["state"] for job in jobs.json()["jobs"]}
         outside_queues = sum(row.get("limited", 0) + row.get("delayed", 0) for row in queues.json())
-        cluster.history.inspections.append(Inspection(started_at, count_queued(queues.json()) + outside_queues, states))
+        queued_count = count_queued(queues.json()) + outside_queues
+        has_warning = "meshq-incomplete" in queues.headers
+        cluster.history.inspections.append(Inspection(started_at, queued_count, states, has_warning))
 
 
 async def list_instances(cluster: Cluster) -> None:

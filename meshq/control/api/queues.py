@@ -27,7 +27,6 @@ from meshq.control.api.parameters import (
 from meshq.control.api.routers import change_router, error_responses, read_router
 from meshq.control.cleanup import gc
 from meshq.control.cleanup.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
-from meshq.control.mesh import ControlledMesh
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http.messages import problem_response
 from meshq.core.names import (
@@ -55,12 +54,13 @@ async def list_queues(
 ) -> Any:
     """List the queues with their statistics.
 
-    If the list is incomplete, the `Meshq-Incomplete` header gives the reason.
+    If queues or counts may be missing, the `Meshq-Incomplete` header gives the reason.
     """
-    rows = await mesh.get_queue_rows(include_all)
+    reading = await mesh.read_queues()
+    rows = reading.to_rows(include_all=include_all)
     if service is not None:
         rows = [row for row in rows if get_topic_service(row["topic"] or "") == service]
-    _mark_incomplete(mesh, response)
+    _mark_incomplete(response, mesh.queue_listing_warning, reading.registry_warning)
     return paging.paginate(rows, "topic", "queue")
 
 
@@ -86,12 +86,12 @@ async def purge_queues(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | Non
 @read_router.get("/v1/subscriptions", response_model=list[models.Subscription])
 async def list_subscriptions(mesh: Mesh, paging: Paging, response: Response, service: ServiceFilter = None) -> Any:
     rows = await mesh.subscription_admin.list_rows(service)
-    _mark_incomplete(mesh, response)
+    _mark_incomplete(response, mesh.queue_listing_warning)
     return paging.paginate(rows, "event", "topic", "name")
 
 
-def _mark_incomplete(mesh: ControlledMesh, response: Response) -> None:
-    if reason := mesh.queue_listing_warning:
+def _mark_incomplete(response: Response, *warnings: str) -> None:
+    if reason := "; ".join(filter(None, warnings)):
         single_line = " ".join(reason.split())
         response.headers["Meshq-Incomplete"] = single_line.encode("ascii", "replace").decode()
 

@@ -20,7 +20,9 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
 from meshq.core.registry.retries import RetryBucket
 from meshq.interfaces import QueueStats, RegistryUnavailableError
+from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import PrometheusMetrics
 from tests.support.http_tools import connected
@@ -153,7 +155,10 @@ async def running_control(*, registry: Any = None, listing_error: str = "") -> A
         return hub.stats(hub.queue_names)
 
     registry_client, metrics = registry or create_registry(clock), PrometheusMetrics()
-    mesh = ControlledMesh(hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request)
+    store = RedisStore(EmbeddedRedis(clock), mesh="default")
+    mesh = ControlledMesh(
+        hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request, store=store
+    )
     control = ControlServer(mesh, lambda: {"mesh": "shop"})
     port = await control.start(0)
 
@@ -305,7 +310,9 @@ async def test_registry_outage_makes_services_endpoint_return_503_but_not_queues
         response = await get("/v1/services")
         assert (response.status, response.json["code"]) == (503, "unavailable")
         assert "the registry is away" in response.json["detail"]
-        assert {row["topic"] for row in (await get("/v1/queues")).json} == {"orders.v2"}
+        queues = await get("/v1/queues")
+        assert {row["topic"] for row in queues.json} == {"orders.v2"}
+        assert b"the registry is away" in (queues.incomplete or b"")
 
 
 async def test_services_endpoint_responds_with_json() -> None:

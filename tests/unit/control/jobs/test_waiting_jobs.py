@@ -49,6 +49,7 @@ async def test_queues_and_gauges_count_waiting_jobs_until_they_are_cancelled(har
     assert await read_counts(harness) == ("0", "2", "1")
     with harness.faults.outage("store"):
         assert await read_counts(harness) == ("0", "-", "-")
+        assert "the counts may be too low" in (await harness.cli("queues")).err
 
 
 async def test_limited_jobs_of_all_callers_count_toward_the_backlog_limit(harness: Harness) -> None:
