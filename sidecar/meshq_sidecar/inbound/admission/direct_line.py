@@ -63,6 +63,9 @@ class DirectLine:
     def is_oldest(self, place: DirectPlace) -> bool:
         return place is next(iter(self._new), None)
 
+    def is_waiting_to_start(self, place: DirectPlace) -> bool:
+        return place in self._new
+
     def get_oldest_seconds(self) -> float:
         now = self._clock.monotonic()
         return max(now - next(iter(line)).joined_at for line in (self._new, self._uploaded) if line)

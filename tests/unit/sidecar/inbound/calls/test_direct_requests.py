@@ -260,6 +260,30 @@ async def test_waiting_requests_are_limited_by_memory(harness: Harness, monkeypa
     assert (await send(harness)).status == 200
 
 
+async def test_requests_that_wait_on_a_few_connections_do_not_lock_out_another_client(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **LITTLE_MEMORY, **ONE_SLOT)
+    send(harness)
+    running = await orders.app.next_request()
+    orders.app.respond_with(200)
+    request = HttpRequest(b"GET", b"/", [], body=b"")
+    async with AsyncExitStack() as clients:
+        calls = []
+        for _ in range(10):
+            client = Http2Client(HOST, HTTP_PORT, max_response=1000, max_header=1000)
+            clients.push_async_callback(client.close)
+            calls += [harness.spawn(client.send(request, timeout=60)) for _ in range(90)]
+            await asyncio.sleep(0.1)
+
+        responses = [send(harness) for _ in range(10)]
+        await asyncio.sleep(0.1)
+        assert {call.result().status for call in calls if call.done()} == {429}
+        running.respond()
+
+        assert {(await response).status for response in responses} == {200}
+
+
 async def test_stalled_uploads_give_up_their_memory_before_one_that_advances(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
