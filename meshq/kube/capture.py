@@ -42,7 +42,7 @@ from meshq.core.registry.capture import (
 )
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from meshq.core.registry.instances import Snapshot
-from meshq.core.traffic.capture import find_policy_reason
+from meshq.core.traffic.capture import admits_direct_requests, find_policy_reason
 from meshq.kube.access.network_policy import MAX_PORT
 from meshq.kube.access.open_ports import ALL_PORTS, NetworkRules, find_common_ports
 from meshq.kube.api.watch import KubeObject
@@ -654,8 +654,7 @@ class _TableBuilder:
         instances = [instance for instance in self._snapshot.get_instances(row.service) if instance.id in row.ready]
         if not instances:
             return previous_row.admits_direct_requests
-        numbers = {number for _, number in row.pod_ports}
-        return bool(numbers) and all(numbers.issubset(each.consumer_status.direct_ports) for each in instances)
+        return all(admits_direct_requests(instance, row) for instance in instances)
 
     def _describe_without_pods(self, row: ServicePort, service: KubeObject, port_spec: KubeObject) -> ServicePort:
         is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"

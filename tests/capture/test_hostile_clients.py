@@ -20,6 +20,7 @@ from hpack import Encoder
 from hyperframe.frame import DataFrame, Frame, HeadersFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
 from meshq.http.connection import HTTP2_PREFACE
+from meshq.settings.model import DEFAULT_ADMIN_PORT
 from tests.capture.cluster import Cluster, Pod
 from tests.capture.network import Node
 from tests.fault.attacks.hostile import DURATION_SECONDS, MAX_MEMORY_BYTES, SEED
@@ -29,7 +30,6 @@ pytestmark = [pytest.mark.long, pytest.mark.needs_program("nginx"), pytest.mark.
 
 HTTP1_PORT = 8080
 HTTP2_PORT = 8082
-ADMIN_PORT = 3601
 CONFIG = """
 error_log stderr crit; pid nginx.pid; daemon off; master_process off; user root; worker_rlimit_nofile 16384;
 events { worker_connections 16000; }
@@ -114,7 +114,7 @@ class Attacker:
         self._random = random.Random(SEED)
         self._turn = asyncio.Lock()
         with target.inside():  # another host that used this port would be exempt from admission, like the kubelet
-            self._admin = socket.create_connection(("127.0.0.1", ADMIN_PORT))
+            self._admin = socket.create_connection(("127.0.0.1", DEFAULT_ADMIN_PORT))
         self._admin.setblocking(False)
 
     def run(self) -> None:

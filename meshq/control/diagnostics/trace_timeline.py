@@ -166,7 +166,8 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
     if data.sent_step is None:
         yield step | {"at": record.created_ms, "by": format_service(data.job.caller), "step": "accepted"}
     for attempt in _list_unjournaled_attempts(list_attempts(record, data.now_ms), attempts):
-        is_latest = attempt.started_ms == record.started_ms  # the record names only its instance
+        is_latest = attempt.started_ms == record.started_ms
+        # The record has the version and the instance of the latest attempt only.
         source = f"{service}/{record.version}/{record.instance}" if is_latest else service
         has_ended_job = is_latest and attempt.outcome.value == record.state  # another step describes that end
         ending = "started" if has_ended_job else _RECORDED_ENDINGS[attempt.outcome]

@@ -145,7 +145,10 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     prefers_same_zone: bool = False
     """Whether the Service has `trafficDistribution` or topology-aware routing."""
     admits_direct_requests: bool = False
-    """Whether all its registered Ready pods, or the last that it had, admit them. For callers without either server."""
+    """Whether the sidecars of all registered Ready pods admit direct requests to this port, and so enforce their limits.
+
+    While there is no such pod, it keeps its last value. A caller reads it only if it has neither Redis nor the broker.
+    """
 
     @property
     def may_use_mesh(self) -> bool:

@@ -171,13 +171,18 @@ def _do_all_pods_admit_direct_requests(snapshot: Snapshot, port: ServicePort, ha
     if snapshot.stale and not has_broker:
         return port.admits_direct_requests and port.reason != "unmeshed-pods"
     endpoints = _list_endpoints(snapshot, port)
-    numbers = {number for _, number in port.pod_ports}
-    if endpoints is None or not numbers:
+    if endpoints is None:
         return False
     # The rules stop redirecting when their sidecar dies.
     if any(instance.state in (InstanceState.SUSPECT, InstanceState.DOWN) for instance in endpoints):
         return False
-    return all(numbers.issubset(instance.consumer_status.direct_ports) for instance in endpoints)
+    return all(admits_direct_requests(instance, port) for instance in endpoints)
+
+
+def admits_direct_requests(instance: Instance, port: ServicePort) -> bool:
+    """Return whether an instance reports that its sidecar intercepts every pod port to which a Service port leads."""
+    numbers = {number for _, number in port.pod_ports}
+    return bool(numbers) and numbers.issubset(instance.consumer_status.direct_ports)
 
 
 def _list_endpoints(snapshot: Snapshot, port: ServicePort) -> list[Instance] | None:

@@ -316,7 +316,8 @@ class CapturedRequests:
         if error_code == Code.DEADLINE and self.reachability.lacks_success(endpoint):
             detail = f"no test connection to {_format_port(port)} succeeded in time: check the network's policies"
             return Problem(Code.DEADLINE, detail).as_response()
-        if error_code == Code.DENIED and destination.mesh_only in ("", "app-settings"):  # the latter can lapse
+        # A port fails closed for "app-settings" only until its pods admit direct requests. A denial must outlast that.
+        if error_code == Code.DENIED and destination.mesh_only in ("", "app-settings"):
             self._denied_services.add(port.service)
         elif not error_code:
             self._denied_services.discard(port.service)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from meshq.cli.uninstall.hook import describe_fail_closed_ports
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint
 from meshq_sidecar.capture import rules
@@ -227,3 +228,15 @@ async def test_call_waits_unless_every_ready_pod_is_known_to_admit_it(
 
     assert (await shop.call()).error == "unavailable"
     assert sum(len(pod.app.requests) for pod in harness.pods if pod is not shop.web) == 1
+
+
+async def test_uninstall_hook_lists_the_service_only_if_its_pods_admit_no_direct_requests(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    assert describe_fail_closed_ports(await harness.registry.snapshot()) == []
+
+    await shop.write_table(direct_port=APP_PORT + 1)
+
+    (line,) = describe_fail_closed_ports(await harness.registry.snapshot())
+    assert line.startswith("orders.shop:8080 from all callers")
