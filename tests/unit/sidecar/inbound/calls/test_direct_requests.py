@@ -5,6 +5,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 import pytest
+from hpack import Encoder
+from hyperframe.frame import HeadersFrame
 
 from meshq import Service
 from meshq.core.http.grpc import CONTENT_TYPE_HEADER
@@ -282,6 +284,28 @@ async def test_requests_that_wait_on_a_few_connections_do_not_lock_out_another_c
         running.respond()
 
         assert {(await response).status for response in responses} == {200}
+
+
+async def test_burst_of_streams_displaces_only_half_of_another_connections_waiting_requests(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **LITTLE_MEMORY, **ONE_SLOT)
+    send(harness)
+    await orders.app.next_request()
+    headers = Encoder().encode([(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", "/")])
+    burst = [HeadersFrame(stream_id, headers, flags=["END_HEADERS", "END_STREAM"]) for stream_id in range(1, 120, 2)]
+    async with AsyncExitStack() as clients:
+        client = Http2Client(HOST, HTTP_PORT, max_response=1000, max_header=1000)
+        clients.push_async_callback(client.close)
+        calls = [harness.spawn(client.send(HttpRequest(b"GET", b"/", [], body=b""), timeout=60)) for _ in range(30)]
+        while not any(call.done() for call in calls):  # until the memory is full
+            await connect(clients, b"GET / HTTP/1.1\r\nHost: a\r\nCookie: %b\r\n\r\n" % (b"a" * 30_000))
+            await asyncio.sleep(0.01)
+
+        await connect(clients, HTTP2_PREFACE + EMPTY_SETTINGS + b"".join(frame.serialize() for frame in burst))
+        await asyncio.sleep(0.1)
+
+        assert 12 <= sum(not call.done() for call in calls) <= 18
 
 
 async def test_stalled_uploads_give_up_their_memory_before_one_that_advances(
