@@ -46,8 +46,8 @@ class QueueReading(NamedTuple):
         if not self.registry_error:
             return ""
         return (
-            "the counts may be too low, because only Redis has those of limited and delayed jobs, retries and calls "
-            f"that wait at their callers: {self.registry_error}"
+            f"the counts may be too low: {self.registry_error}. Without Redis, they omit limited and delayed jobs, "
+            "retries, and calls that wait at their callers"
         )
 
     def to_rows(self, *, include_all: bool) -> list[dict[str, Any]]:

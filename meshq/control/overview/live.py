@@ -248,6 +248,7 @@ class LiveOverview:
             await self._refresh_callers()
         except UnavailableError as error:
             registry_error = str(error)
+        registry_error = registry_error or self._queue_reading.registry_error
         full_backlogs = [] if registry_error else await mesh.get_full_backlogs()
         extra_status = self._get_extra_status()
         status = mesh.get_status()

@@ -210,6 +210,8 @@ async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(u
         retry = Report(state=JobState.RETRYING, major=1, due_ms=9 * 10**12, has_children=True)
         await orders.update_jobs("orders", "shop", {"a": retry, "b": retry})
         await shop.update_jobs("orders", "shop", {"a": Cancel(cancelled_by="caller")})
+        with redis.Redis.from_url(users.url_for("evil")) as evil:  # a history whose keys `orders` may not read
+            evil.hset("meshq:test:{quota}:jobs", "orders", "0 99999999999999")
 
         assert [count.delayed for count in await orders.count_waiting_jobs(JobQuery(service="orders"), 0)] == [1]
         with pytest.raises(StoreUnavailableError):

@@ -357,7 +357,7 @@ class RedisJobHistory:
         return sorted(count for counts in results for count in counts)
 
     async def _count_waiting_in(self, history: str, now_ms: int) -> list[WaitingJobs]:
-        """An unreadable history has no counts."""
+        """Count the waiting jobs of one history, or return no counts if it is unreadable."""
         keys = [self._history_key(history, "waiting")]
         earliest_end = format_cursor_time(now_ms + 1)
         try:
@@ -378,10 +378,11 @@ class RedisJobHistory:
         histories = []
         for raw_name in raw_names:
             history = raw_name.decode(errors="replace")
-            service, _, caller = history.partition("/")
-            # Any service can add a name. One that makes the hash tag empty would fail every scan of a Redis Cluster.
-            has_hash_tag = history.partition("}")[0] != ""
-            if has_hash_tag and query.matches_history(service, caller):
+            service, slash, caller = history.partition("/")
+            # Any service can add a name. Without a slash, its keys are outside a reader's ACL. With an empty hash tag,
+            # they are in different slots of a Redis Cluster. Either error would fail the whole listing.
+            has_valid_keys = bool(slash) and not history.startswith("}")
+            if has_valid_keys and query.matches_history(service, caller):
                 histories.append(history)
         return histories
 

@@ -93,7 +93,7 @@ async def test_waiting_jobs_block_retirement_until_they_are_purged(harness: Harn
 
 
 async def test_count_fails_instead_of_omitting_jobs_while_the_store_reconnects(harness: Harness) -> None:
-    """Its connection for scans works at once. A count of 0 would let the control plane delete queues and bodies."""
+    """The store's second connection works immediately. A count of 0 would let meshq delete queues and bodies."""
     _, _, job_ids = await start_backlog(harness)
     store = harness.connect_store()
     with harness.faults.outage("store"), pytest.raises(StoreUnavailableError):
