@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import format_topic
-from meshq.core.protocol.declarations import Topology
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.subscriptions.declarations import get_queues, is_declared_by_other_version
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
@@ -78,12 +78,15 @@ class OrphanCleaner:
         the app.
         """
         own_queues, _ = self._split_own_and_shared_queues(record)
-        remaining_queues = await self.broker.stats(own_queues)  # omits the queues that do not exist
-        if not remaining_queues:
+        if not await self._may_have_queues(own_queues):
             with suppress(RegistryUnavailableError):
                 await self.registry.subscriptions.remove_subscription(self._service, record)
         elif replaced:
             await self._start_draining(record)
+
+    async def _may_have_queues(self, queues: list[str]) -> bool:
+        """Return whether one of the queues exists, or the broker cannot be asked."""
+        return bool(await self.broker.stats(queues)) or not self.broker.state.can_consume
 
     async def _start_draining(self, record: SubscriptionRecord) -> None:
         if record.record_key not in self._draining_orphans:
@@ -242,8 +245,10 @@ class OrphanCleaner:
             return
         bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
         try:
-            for queue in own_queues:
-                await self.broker.delete_queue(queue)
+            # Unlike `delete_queue`, this keeps a queue that has only appeared empty, because it had no leader.
+            await self.broker.undeclare(Topology(queues=tuple(QueueSpec(queue, arguments=()) for queue in own_queues)))
+            if await self._may_have_queues(own_queues):
+                raise BrokerUnavailableError("the subscription's queues are not verifiably empty: try again")
             shared_bindings = tuple(binding for binding in bindings if binding.destination in shared_queues)
             await self.broker.undeclare(Topology(bindings=shared_bindings))
         except BrokerUnavailableError:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.interfaces import BrokerUnavailableError, QueueStats
+from meshq.interfaces import QueueStats
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
     EVENT,
@@ -92,25 +92,44 @@ async def test_orphaned_subscription_with_a_consumer_is_kept(harness: Harness) -
     assert await get_registered_names(harness) == ["paid", "settled"]
 
 
-@pytest.mark.parametrize("operation", ["stats", "delete_queue"])
+@pytest.mark.parametrize("operation", ["stats", "undeclare"])
 async def test_orphaned_subscription_is_kept_until_the_broker_responds(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     async def stats(queues: Sequence[str]) -> list[QueueStats]:
         return [QueueStats(queue) for queue in queues]
 
-    async def delete(queue: str) -> None:
-        raise BrokerUnavailableError("no response")
+    async def undeclare(_: object) -> None:
+        """Like the real method when the broker does not respond."""
 
     shop = await rename_subscription(harness)
 
     with monkeypatch.context() as patch:
-        patch.setattr(shop.broker, operation, {"stats": stats, "delete_queue": delete}[operation])
+        patch.setattr(shop.broker, operation, {"stats": stats, "undeclare": undeclare}[operation])
         await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
     assert await has_queue(harness, QUEUE)
 
     await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
     assert not await has_queue(harness, QUEUE)
+
+
+async def test_orphaned_subscription_keeps_its_events_while_its_queue_appears_empty(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ reports a quorum queue as empty and unused between the crash of its leader and the next election."""
+
+    async def stats(queues: Sequence[str]) -> list[QueueStats]:
+        return [QueueStats(queue, ready=0, consumers=0) for queue in queues]
+
+    shop = await rename_subscription(harness)
+    await publish_numbers(shop, [1])
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.broker, "stats", stats)
+        await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
+
+    assert await harness.depth(QUEUE) == (1, 0)
+    assert await get_registered_names(harness) == ["paid", "settled"]
 
 
 async def test_orphaned_subscription_with_queued_events_is_kept_and_logged_once(harness: Harness) -> None:
