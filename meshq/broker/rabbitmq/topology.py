@@ -154,9 +154,11 @@ class TopologyDeclarer:
         return errors
 
     async def stats(self, queue: str) -> QueueStats | None:
-        """Return the queue's ready message and consumer counts (unknown if denied), or None if it does not exist."""
-        counts: tuple[int | None, int | None] | None
-        counts = await self._declare_passively(Channel.get_queue_counts, queue, if_denied=(None, None))
+        """Return the queue's ready message and consumer counts, or None if it does not exist.
+
+        The counts are unknown if the broker denies access, or if the queue's leader does not respond.
+        """
+        counts = await self._declare_passively(_get_counts_or_unknown, queue, if_denied=(None, None))
         if counts is None:
             return None
         ready_count, consumer_count = counts
@@ -343,7 +345,7 @@ Messages that were routed before the queue was unbound may still be in transit f
 """
 MAX_IDLE_POLLS = 30
 MAX_QUEUE_COUNTS_LATENCY_SECONDS = 0.25
-"""A queue's message and consumer counts are ignored if the broker takes longer than this to report them.
+"""A report that a queue is empty and unused is ignored if it takes the broker longer than this.
 
 For a queue without a leader, the broker waits at least this long and then reports both counts as 0.
 """
@@ -438,9 +440,16 @@ async def _is_empty_and_unused(connection: FastConnection, channel: Channel, que
     return not deliveries and counts == [counts_while_consuming, counts_after_cancel] * 2
 
 
+async def _get_counts_or_unknown(channel: Channel, queue: str) -> tuple[int | None, int | None]:
+    """Return (ready messages, consumers). One slow response may be due to this process, so it asks a second time."""
+    counts = await _get_counts_unless_slow(channel, queue) or await _get_counts_unless_slow(channel, queue)
+    return counts or (None, None)
+
+
 async def _get_counts_unless_slow(channel: Channel, queue: str) -> tuple[int, int] | None:
-    """Return (ready messages, consumers), or None if the response was too slow to be trusted."""
+    """Return (ready messages, consumers), or None if both are 0 and the response was too slow to be trusted."""
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     counts = await channel.get_queue_counts(queue)
-    return counts if loop.time() - started_at < MAX_QUEUE_COUNTS_LATENCY_SECONDS else None
+    is_slow = loop.time() - started_at >= MAX_QUEUE_COUNTS_LATENCY_SECONDS
+    return None if is_slow and counts == (0, 0) else counts

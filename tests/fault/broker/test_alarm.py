@@ -252,7 +252,7 @@ async def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(
         await client.declare(queue(ORDERS))
         await eventually(lambda: _is_confirmed(client))
         async with suspend_leader(node, client._url.vhost, ORDERS):
-            assert [(stats.ready, stats.consumers) for stats in await other.stats([ORDERS])] == [(0, 0)]
+            assert [(stats.ready, stats.consumers) for stats in await other.stats([ORDERS])] == [(None, None)]
             await client.undeclare(queue(ORDERS))
             with pytest.raises(BrokerUnavailableError, match=r"did not respond"):
                 await other.browse(ORDERS, 10)
