@@ -166,7 +166,9 @@ class RegistryCache:
         snapshot = await self.fetch()
         recovery = self._recovery
         if snapshot.stale:
-            raise UnavailableError("the registry is unavailable, so orphaned queues cannot be identified: try again")
+            raise UnavailableError(
+                "the registry is unavailable, so meshq cannot tell which queues are in use: try again"
+            )
         is_incomplete = recovery.is_recovering or any(
             lost_service_data.majors for lost_service_data in recovery.lost_data.values()
         )

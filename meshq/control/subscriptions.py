@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from meshq.control.errors import ConflictError, NotFoundError
+from meshq.control.errors import ConflictError, NotFoundError, broker_not_ready_error
 from meshq.control.registry_cache import RegistryCache, translate_registry_errors
 from meshq.core import names
 from meshq.core.diagnostics.findings import suggest_name
@@ -119,7 +119,7 @@ class SubscriptionAdmin:
         dropped_count = 0
         for queue_name in queue_names:
             dropped_count += await broker.delete_queue(queue_name) or 0
-        if undeleted_queues := await broker.stats(queue_names):
+        if undeleted_queues := await self._query_queues(queue_names):
             raise ConflictError(f"{undeleted_queues[0].queue} was not deleted: stop its consumer and try again")
         for subscription in unused_subscriptions:
             for record in subscription.records:
@@ -194,8 +194,15 @@ class SubscriptionAdmin:
             for queue, stats in listed_stats.items()
             if queue in queues and (stats.consumers or is_broadcast_queue(queue))
         }
-        live_stats = await self.get_broker().stats(sorted(queues.difference(reliable_stats)))
+        live_stats = await self._query_queues(sorted(queues.difference(reliable_stats)))
         return [*reliable_stats.values(), *live_stats]
+
+    async def _query_queues(self, queues: Sequence[str]) -> list[QueueStats]:
+        broker = self.get_broker()
+        all_stats = await broker.stats(queues)
+        if not broker.state.can_consume:  # `stats` has then listed nothing, as if no queue existed
+            raise broker_not_ready_error(broker.state)
+        return all_stats
 
 
 def get_subscription_queues(snapshot: Snapshot) -> list[str]:

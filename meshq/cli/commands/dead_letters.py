@@ -409,6 +409,8 @@ def _fetch_dead_letters(
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
             obsolete_count += int(get_header(response.headers, b"meshq-obsolete") or 0)
+            if warning := get_header(response.headers, b"meshq-incomplete"):
+                typer.echo(f"meshq: {warning.decode()}", err=True)
     if obsolete_count:
         typer.echo(
             f"omitted {pluralize(obsolete_count, 'dead letter')} of jobs that have since succeeded: "

@@ -18,7 +18,7 @@ from meshq.control.api.parameters import (
     parse_since_ms,
     string_param,
 )
-from meshq.control.api.routers import change_router, error_responses, operator_router
+from meshq.control.api.routers import change_router, error_responses, mark_incomplete, operator_router
 from meshq.control.dead_letters.manager import ChangeResult
 from meshq.control.dead_letters.views import DeadLetterFilter, format_short_id_hint
 from meshq.control.mesh import ControlledMesh
@@ -146,7 +146,10 @@ class Return(Selection):
 
 @operator_router.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
-    """List dead letters. The `Meshq-Remaining` header is the number of further dead letters that may also match."""
+    """List dead letters. The `Meshq-Remaining` header is the number of further dead letters that may also match.
+
+    If some queues may not have been searched, the `Meshq-Incomplete` header gives the reason.
+    """
     return await _list_dead_letters(query.topic, query, mesh, response)
 
 
@@ -173,6 +176,8 @@ async def _list_dead_letters(
         listing = await mesh.dead_letters.list_summaries(topic, selection_filter)
     response.headers["Meshq-Remaining"] = str(listing.remaining)
     response.headers["Meshq-Obsolete"] = str(listing.obsolete)
+    if topic is None:
+        mark_incomplete(response, mesh.queue_listing_warning)
     return listing.rows
 
 

@@ -24,7 +24,7 @@ from meshq.control.api.parameters import (
     seconds_or_duration_field,
     string_param,
 )
-from meshq.control.api.routers import change_router, error_responses, read_router
+from meshq.control.api.routers import change_router, error_responses, mark_incomplete, read_router
 from meshq.control.cleanup import gc
 from meshq.control.cleanup.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, as_problem_error, problem_error
@@ -60,7 +60,7 @@ async def list_queues(
     rows = reading.to_rows(include_all=include_all)
     if service is not None:
         rows = [row for row in rows if get_topic_service(row["topic"] or "") == service]
-    _mark_incomplete(response, mesh.queue_listing_warning, reading.registry_warning)
+    mark_incomplete(response, mesh.queue_listing_warning, reading.registry_warning)
     return paging.paginate(rows, "topic", "queue")
 
 
@@ -86,14 +86,8 @@ async def purge_queues(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | Non
 @read_router.get("/v1/subscriptions", response_model=list[models.Subscription])
 async def list_subscriptions(mesh: Mesh, paging: Paging, response: Response, service: ServiceFilter = None) -> Any:
     rows = await mesh.subscription_admin.list_rows(service)
-    _mark_incomplete(response, mesh.queue_listing_warning)
+    mark_incomplete(response, mesh.queue_listing_warning)
     return paging.paginate(rows, "event", "topic", "name")
-
-
-def _mark_incomplete(response: Response, *warnings: str) -> None:
-    if reason := "; ".join(filter(None, warnings)):
-        single_line = " ".join(reason.split())
-        response.headers["Meshq-Incomplete"] = single_line.encode("ascii", "replace").decode()
 
 
 @read_router.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))

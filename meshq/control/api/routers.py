@@ -87,3 +87,10 @@ operator_router = _build_router(auth.operator_permission)
 """The router for endpoints that send or read messages, which need the operator's permission."""
 change_router = _build_router(auth.change_permission)
 registration_router = _build_router(auth.registration_permission)
+
+
+def mark_incomplete(response: Response, *warnings: str) -> None:
+    """Put the warnings that are not empty into the `Meshq-Incomplete` header, which the CLI prints."""
+    if reason := "; ".join(filter(None, warnings)):
+        single_line = " ".join(reason.split())
+        response.headers["Meshq-Incomplete"] = single_line.encode("ascii", "replace").decode()

@@ -86,9 +86,7 @@ class VersionRetirer:
 
     async def preview(self, version: ServiceMajor, min_idle_ms: int) -> Retirement:
         """Return the obstacles to retiring the version, and the queues that would be deleted. Nothing is changed."""
-        snapshot = await self.registry_cache.fetch()
-        if snapshot.stale:
-            raise UnavailableError("the registry is unavailable, so the version's usage cannot be checked: try again")
+        snapshot = await self.registry_cache.fetch_complete()
         all_queues = await self.require_queue_list()
         service = snapshot.services.get(version.service)
         version_queues = select_topic_queues(version.topic, all_queues)

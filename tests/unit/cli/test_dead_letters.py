@@ -304,3 +304,9 @@ async def test_call_async_enqueues_call_and_prints_its_id(harness: Harness) -> N
     assert (result.code, result.err.endswith("(unknown-service)\n")) == (1, True)
     result = await harness.cli("call", "orders@2", "/", "-o", "json")
     assert result.code == 2
+
+
+async def test_list_of_all_topics_warns_if_the_broker_cannot_list_its_queues(harness: Harness) -> None:
+    harness.faults.outage("statistics")
+
+    assert "only the queues of registered services" in (await harness.cli("dead", "list")).err

@@ -5,12 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from meshq.broker.embedded.broker import EmbeddedBroker
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import shared_topology
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.model import Subscription, SubscriptionMode
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS
+from meshq.interfaces import BrokerState
 from tests.support.control import (
     declare,
     publish,
@@ -140,3 +142,15 @@ async def test_check_suggests_removing_a_backlogged_subscription_of_an_unregiste
     result = await harness.cli("check")
 
     assert "meshq subscriptions remove orders settled" in " ".join(result.out.split())
+
+
+async def test_removal_fails_while_only_the_connection_for_publishing_works(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await set_up_renamed_subscription(harness)
+    await harness.control_port()
+    monkeypatch.setattr(EmbeddedBroker, "state", BrokerState(can_publish=True, can_consume=False, error="lost it"))
+
+    result = await harness.cli("subscriptions", "remove", "orders", "settled", "--yes")
+
+    assert (result.code, result.out) == (69, "")

@@ -1,5 +1,6 @@
 """`meshq retire` is rejected while anything uses the version, and succeeds otherwise."""
 
+import asyncio
 from collections.abc import Collection, Sequence
 from typing import cast
 
@@ -237,6 +238,20 @@ async def test_retire_warns_about_delayed_messages(harness: Harness) -> None:
     result = await harness.cli("retire", "orders@1", "--dry-run")
     assert result.code == 0
     assert "1 message in the mesh is delayed or awaiting a retry" in result.err
+
+
+async def test_retire_fails_while_the_registry_may_lack_other_versions(harness: Harness) -> None:
+    for version in ("1.0.0", "2.0.0"):
+        await (await harness.start("orders", version)).terminate()
+    await harness.control_port()
+    await asyncio.sleep(10)
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(3)
+
+    result = await harness.cli("retire", "orders@1", "--force")
+
+    assert (result.code, result.out) == (69, "")
+    assert "the registry lost data" in result.err
 
 
 async def test_retire_fails_if_queue_statistics_are_unavailable(harness: Harness) -> None:
