@@ -179,10 +179,15 @@ class EmbeddedBroker:
         removed_topology = self._desired_topology.remove(topology)
         if self._connected:
             self._hub.router.undeclare(removed_topology, self)
-            self._declare_desired_topology()
+        self._recheck_errors()
 
     def forget_topology(self, topology: Topology) -> None:
         self._desired_topology.remove(topology)
+        self._recheck_errors()
+
+    def _recheck_errors(self) -> None:
+        if self._connected and self._topology_errors:
+            self._declare_desired_topology()
 
     async def delete_queue(self, queue: str) -> int | None:
         if not self._connected:

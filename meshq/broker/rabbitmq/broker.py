@@ -510,6 +510,7 @@ class AmqpBroker:
 
     def forget_topology(self, topology: Topology) -> None:
         self._withdraw(topology)
+        self._reconcile_event.set()  # clears the errors of the removed parts
 
     def _withdraw(self, topology: Topology) -> Topology:
         """Stop maintaining a declaration, and return its parts that no other declaration needs."""

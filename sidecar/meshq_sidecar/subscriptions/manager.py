@@ -9,7 +9,7 @@ subscribes again.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,10 +17,10 @@ from typing import Any
 
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
-from meshq.core.protocol.declarations import Topology, dead_letter_topology
+from meshq.core.protocol.declarations import Topology, dead_letter_topology, subscription_topology, subtract_topology
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions import declarations
-from meshq.core.subscriptions.model import Subscription, build_subscription_topology
+from meshq.core.subscriptions.model import Subscription, SubscriptionMode, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.replay_spec import ReplaySpec
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
@@ -214,8 +214,10 @@ class SubscriptionManager:
 
     async def consume_orphan(self, subscription: Subscription) -> None:
         """Unbind an orphaned subscription, and deliver the events that remain in its queues to the app."""
-        bindings = build_subscription_topology(subscription, self.service, self.major).bindings
-        if await undeclare_all(self.broker, [Topology(bindings=bindings)]):
+        topology = build_subscription_topology(subscription, self.service, self.major)
+        needed_for_retries = sum((subscription_topology(queue.name) for queue in topology.queues), Topology())
+        event_bindings = subtract_topology(topology, needed_for_retries).bindings
+        if await undeclare_all(self.broker, [Topology(bindings=event_bindings)]):
             queues = declarations.get_queues(self.service_record, subscription.to_declaration(self.major))
             for stats in await self.broker.stats(queues):
                 self.consumers.add(build_queue_source(subscription, self.identity, stats.queue))
@@ -225,6 +227,29 @@ class SubscriptionManager:
         for queue in declarations.get_queues(self.service_record, subscription.to_declaration(self.major)):
             if not self._is_consumed(queue):
                 self.consumers.remove(queue)
+
+    async def redeclare(self, record_keys: Collection[str]) -> None:
+        """Declare some of this instance's subscriptions again, in case another instance has removed them."""
+        async with self._change_lock:
+            topologies = [
+                active.topology for active in self._active.values() if active.record.record_key in record_keys
+            ]
+            await self._declare_again(topologies)
+
+    async def restore_orphan(self, subscription: Subscription) -> None:
+        """Declare the queues and bindings that this instance has removed, although an instance needs them again."""
+        if subscription.mode is SubscriptionMode.BROADCAST:  # only its own instance can remove such a queue
+            return
+        topology = build_subscription_topology(subscription, self.service, self.major)
+        async with self._change_lock:
+            await self._declare_again([topology])
+            if all(active.topology != topology for active in self._active.values()):
+                self.broker.forget_topology(topology)
+
+    async def _declare_again(self, topologies: list[Topology]) -> None:
+        for topology in topologies:
+            self.broker.forget_topology(topology)  # `declare` skips the parts that it has already declared
+        await run_with_timeout(asyncio.gather(*map(self.broker.declare, topologies)), BROKER_TIMEOUT_SECONDS)
 
     def _is_consumed(self, queue: str) -> bool:
         return any(queue in active.consumed_queues for active in self._active.values())
@@ -311,19 +336,23 @@ class SubscriptionManager:
     async def _declare(self, active: ActiveSubscription) -> bool:
         """Declare the subscription's queues and bindings, and return whether the broker responded in time.
 
-        On an error, the queues and bindings are undeclared again.
+        On an error, they are removed again, unless the queues already existed: another release may be using those.
 
         Raises:
             SubscriptionConflictError: The broker rejected the topology, or the external queue cannot be consumed.
             ProblemError: A broker permission is missing.
         """
+        has_existed = bool(await self.broker.stats(active.queues[:1]))
         confirmed = await run_with_timeout(self.broker.declare(active.topology), BROKER_TIMEOUT_SECONDS)
         error = views.describe_rejection(active, self.broker.state)
         if not error:
             error = await self._find_external_queue_error(active)
         if not error:
             return confirmed
-        await active.undeclare(lambda: self.service_record)
+        if has_existed:
+            self.broker.forget_topology(active.topology)
+        else:
+            await active.undeclare(lambda: self.service_record)
         if "ACCESS_REFUSED" in error:
             raise problem_error(Code.DENIED, error)
         raise SubscriptionConflictError(error)

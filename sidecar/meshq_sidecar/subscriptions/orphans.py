@@ -7,12 +7,17 @@ removed from the broker if its queue is empty. Otherwise an error is logged unti
 Only ready instances clean up, so a new version that never becomes ready removes nothing. Each major version removes
 only its own declarations, and queues remain while another major version declares them.
 
+One instance can declare a subscription while another removes it as an orphan. So the removing instance reads the record
+again afterwards, and restores the subscription if it has been reported meanwhile. The declaring instance repeats its
+declaration after its first report, and after a gap in its reports. In any order, the queues and bindings end up in place.
+
 An SDK app dispatches by event rather than by subscription name. Events that an earlier release left in a subscription
 with another name or subscription mode are therefore delivered to the current release.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,6 +39,8 @@ RESUBSCRIBE_GRACE_MS = 600_000
 
 After that, an empty subscription is removed as orphaned, and events published later are missed.
 """
+LAPSE_SECONDS = ORPHANED_AFTER_MS / 1000 - REPORT_INTERVAL_SECONDS / 2
+"""After this long without a report, another instance may have taken a subscription for an orphan."""
 LOG_INTERVAL_SECONDS = 600.0
 """Interval between repeated log messages about the same orphaned subscription."""
 
@@ -59,6 +66,8 @@ class OrphanCleaner:
         self._major = self.subscription_manager.major
         self._next_log_at: dict[str, float] = {}
         """For each orphan's record key, the monotonic time at which it may be logged again."""
+        self._reported_at: dict[str, float] = {}
+        """For the record key of each of this instance's subscriptions, the monotonic time of its last report."""
         self._subscriptions_changed = asyncio.Event()
         self._last_change_at = self.clock.monotonic()
         """Monotonic time at which the app last created or changed a subscription."""
@@ -132,6 +141,7 @@ class OrphanCleaner:
                     record.record_key,
                 )
                 await self._start_draining(record)
+                await self._restore_if_declared_again(record)
             else:
                 self._log_orphan(record, backlog_count)
 
@@ -199,10 +209,24 @@ class OrphanCleaner:
 
     async def _sync_records(self) -> list[SubscriptionRecord]:
         """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
-        records = await self.registry.subscriptions.sync_subscriptions(
-            self._service, self.subscription_manager.list_records()
-        )
+        own_records = self.subscription_manager.list_records()
+        started_at = self.clock.monotonic()
+        records = await self.registry.subscriptions.sync_subscriptions(self._service, own_records)
+        lapsed_before = self.clock.monotonic() - LAPSE_SECONDS
+        own_keys = [record.record_key for record in own_records]
+        lapsed_keys = {key for key in own_keys if self._reported_at.get(key, -math.inf) <= lapsed_before}
+        self._reported_at = dict.fromkeys(own_keys, started_at)
+        if lapsed_keys:
+            await self.subscription_manager.redeclare(lapsed_keys)
         return [record for record in records if record.major == self._major]
+
+    async def _restore_if_declared_again(self, orphan: SubscriptionRecord) -> bool:
+        """Undo an orphan's removal from the broker if an instance has reported it since. Return whether one has."""
+        records = await self._sync_records()
+        is_declared = any(record.record_key == orphan.record_key and not record.is_orphaned for record in records)
+        if is_declared:
+            await self.subscription_manager.restore_orphan(orphan.subscription)
+        return is_declared
 
     def _split_own_and_shared_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
         """Return the queues that only this subscription uses, and those that it shares with an active subscription.
@@ -230,31 +254,28 @@ class OrphanCleaner:
         return sum(stats.ready or 0 for stats in queue_stats)
 
     async def _delete_orphan(self, record: SubscriptionRecord) -> None:
-        """Delete an orphaned subscription's registry record, queues and bindings.
-
-        The broker deletes a queue and its bindings atomically, so an instance that declares the subscription at the
-        same time finds no queue and creates a new one.
+        """Delete an orphaned subscription's queues and bindings, and then its record, by which a sweep finds them.
 
         Raises:
-            BrokerUnavailableError: The deletion has failed, and the record has been restored.
+            BrokerUnavailableError: A queue may still exist.
         """
-        if not await self.registry.subscriptions.remove_subscription(self._service, record):
-            return  # another instance is removing it
-        own_queues, shared_queues = self._split_own_and_shared_queues(record)
         if is_declared_by_other_version(self.subscription_manager.service_record, record.declaration):
+            await self.registry.subscriptions.remove_subscription(self._service, record)
             return
+        own_queues, shared_queues = self._split_own_and_shared_queues(record)
         bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
-        try:
-            # Unlike `delete_queue`, this keeps a queue that has only appeared empty, because it had no leader.
-            await self.broker.undeclare(Topology(queues=tuple(QueueSpec(queue, arguments=()) for queue in own_queues)))
-            if await self._may_have_queues(own_queues):
-                raise BrokerUnavailableError("the subscription's queues are not verifiably empty: try again")
-            shared_bindings = tuple(binding for binding in bindings if binding.destination in shared_queues)
-            await self.broker.undeclare(Topology(bindings=shared_bindings))
-        except BrokerUnavailableError:
-            # Restore the record, so that a later sweep tries again.
-            await self.registry.subscriptions.sync_subscriptions(self._service, [record])
-            raise
+        unused_parts = Topology(
+            queues=tuple(QueueSpec(queue, arguments=()) for queue in own_queues),
+            bindings=tuple(binding for binding in bindings if binding.destination in shared_queues),
+        )
+        # Unlike `delete_queue`, this keeps a queue that has only appeared empty, because it had no leader.
+        await self.broker.undeclare(unused_parts)
+        if await self._restore_if_declared_again(record):
+            return
+        if await self._may_have_queues(own_queues):
+            raise BrokerUnavailableError("the subscription's queues are not verifiably empty: try again")
+        if not await self.registry.subscriptions.remove_subscription(self._service, record):
+            return  # another instance has removed it
         logger.warning(
             "removed orphaned subscription %s (%s): no instance of %s declares it, and its queue was empty",
             record.subscription.name,

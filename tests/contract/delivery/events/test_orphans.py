@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import Topology
 from meshq.interfaces import QueueStats
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
@@ -36,6 +37,11 @@ async def rename_subscription(harness: Harness) -> Pod:
     await old.kill()
     await wait_for_consumers(harness, QUEUE, 0)
     return new
+
+
+async def subscribe_like_sdk(pod: Pod, name: str, event: str = EVENT) -> None:
+    definition = subscription(name, event=event, path=f"/.meshq/on/{name}")
+    assert (await pod.api(f"PUT /v1/subscriptions/{name}", json=definition)).status == 201
 
 
 async def get_registered_names(harness: Harness) -> list[str]:
@@ -181,14 +187,14 @@ async def test_orphaned_subscription_created_through_the_api_is_kept_for_ten_min
 
 async def test_events_queued_for_a_renamed_sdk_subscription_are_still_delivered(harness: Harness) -> None:
     old = await start_subscriber(harness)
-    await old.api(f"PUT {URL}", json=subscription(path="/.meshq/on/settled"))
+    await subscribe_like_sdk(old, "settled")
     await harness.settle()
     await old.kill()
     new = await start_subscriber(harness)
     await publish_numbers(new, [1])
     await asyncio.sleep(20)
 
-    await new.api("PUT /v1/subscriptions/paid", json=subscription("paid", path="/.meshq/on/paid"))
+    await subscribe_like_sdk(new, "paid")
     await asyncio.sleep(29)
     assert new.app.requests == [], "the application may still create the old subscription"
 
@@ -196,6 +202,80 @@ async def test_events_queued_for_a_renamed_sdk_subscription_are_still_delivered(
     await publish_numbers(new, [2])
     await asyncio.sleep(21)
     assert get_numbers(new) == [1, 2]
+    assert not await has_queue(harness, QUEUE)
+
+
+async def test_event_of_a_renamed_sdk_subscription_is_retried(harness: Harness) -> None:
+    old = await start_subscriber(harness)
+    await subscribe_like_sdk(old, "settled")
+    await old.kill()
+    new = await start_subscriber(harness)
+    await publish_numbers(new, [1])
+    new.app.respond_with(500)
+
+    await subscribe_like_sdk(new, "paid")
+    await asyncio.sleep(120)
+
+    assert get_numbers(new)[:2] == [1, 1]
+
+
+async def test_subscription_that_was_unbound_while_its_instance_lacked_redis_is_restored(harness: Harness) -> None:
+    stable = await start_subscriber(harness)
+    canary = await start_subscriber(harness)
+    await subscribe_like_sdk(stable, "settled")
+    await subscribe_like_sdk(canary, "refunds", event="payments.refunded")
+    await pause(stable)
+    await publish_numbers(canary, [1])
+    with harness.faults.outage("registry", stable):
+        await asyncio.sleep(45)
+    assert get_numbers(canary) == [1]
+    await resume(stable)
+    await asyncio.sleep(20)
+
+    await publish_numbers(canary, [2])
+    await asyncio.sleep(20)
+
+    assert 2 in get_numbers(stable, canary)
+
+
+async def begin_slow_deletion(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> Pod:
+    """Return an instance that has begun to delete the orphan `settled`. That takes 0.5 s, as on RabbitMQ."""
+    shop = await rename_subscription(harness)
+    has_begun = asyncio.Event()
+    undeclare = shop.broker.undeclare
+
+    async def undeclare_slowly(parts: Topology) -> None:
+        has_begun.set()
+        await asyncio.sleep(0.5)
+        await undeclare(parts)
+
+    monkeypatch.setattr(shop.broker, "undeclare", undeclare_slowly)
+    await has_begun.wait()
+    return shop
+
+
+async def test_subscription_that_is_declared_during_its_deletion_is_restored(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rollback = await start_subscriber(harness)
+    await pause(rollback)  # so that its queue has no consumer
+    shop = await begin_slow_deletion(harness, monkeypatch)
+
+    assert (await rollback.api(f"PUT {URL}", json=subscription())).status == 201
+    await asyncio.sleep(1)
+    await publish_numbers(shop, [1])
+
+    assert await harness.depth(QUEUE) == (1, 0)
+
+
+async def test_deletion_that_a_shutdown_interrupts_is_finished_by_the_next_instance(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (await begin_slow_deletion(harness, monkeypatch)).stop()
+
+    await start_subscriber(harness, subscription("paid"))
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
+
     assert not await has_queue(harness, QUEUE)
 
 

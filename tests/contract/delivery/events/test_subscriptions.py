@@ -126,7 +126,9 @@ async def test_subscription_is_rejected_if_its_queue_already_exists_with_another
     assert "x-single-active-consumer" in response.json()["detail"]
     assert (await shop.request("GET /v1/subscriptions")).json() == []
     await harness.until(shop.is_ready)
+    await publish_numbers(shop, [1])  # the rejection has left the other release's queue and binding in place
     assert (await shop.api(f"PUT {URL}", json=subscription())).status == 201
+    await wait_for_requests(harness, 1, shop)
 
 
 async def test_subscription_is_pending_until_the_broker_is_available(harness: Harness) -> None:
