@@ -107,6 +107,7 @@ class ReplayCopier:
         self._replay_spec = replay_spec
         self._lease_owner = lease_owner
         self._on_progress = on_progress
+        self._created_ms = clock.mesh_ms()
         self._position = ReplayPosition(store, replay_spec, cache)
         self._was_leader = False
         """Whether the latest attempt to acquire the lease succeeded. The lease may have expired since."""
@@ -251,8 +252,11 @@ class ReplayCopier:
         await self._reset_if_start_changed()
         start_position = self._get_start_position()
         if start_position == "next":
-            # A later leader must resume from this moment, not from its own "next".
-            await self._position.put(self._replay_spec.offset_key, _encode_time_position(self._clock.mesh_ms()))
+            # A later leader must resume from the subscription's creation, not from its own "next".
+            await self._position.put(self._replay_spec.offset_key, _encode_time_position(self._created_ms))
+            # So must this one if it has waited, for example for the log. Otherwise "next" is more exact than a time.
+            if self._clock.mesh_ms() - self._created_ms >= 1000 * POLL_INTERVAL_SECONDS:
+                start_position = self._get_start_position()
         started_ms = await self._ensure_start_time_ms()
         has_nothing_to_copy = start_position == "next" or log_stats[0].ready == 0
         idle_log_length = log_stats[0].ready if has_nothing_to_copy else None
