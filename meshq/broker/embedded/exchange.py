@@ -91,7 +91,10 @@ class MessageRouter:
         for queue in topology.queues:
             if error := self._declare_queue(queue, client):
                 errors[queue.name] = error
+        rejected_names = set(errors)
         for binding in topology.bindings:
+            if binding.destination in rejected_names:
+                continue
             if missing_name := self._find_missing_endpoint(binding):
                 errors[missing_name] = (
                     f"{missing_name!r} does not exist, so {binding.source!r} is not bound to {binding.destination!r}"

@@ -134,8 +134,10 @@ class TopologyDeclarer:
                 errors[exchange.name] += await self._declare_exchange(exchange)
         for queue in service_part.queues:
             errors[queue.name] += await self._declare_queue(queue)
+        rejected_names = {name for name, messages in errors.items() if messages}
         for binding in service_part.bindings:
-            errors[binding.destination] += await self._change_binding(binding, "bind")
+            if binding.destination not in rejected_names:  # a queue with other arguments belongs to another release
+                errors[binding.destination] += await self._change_binding(binding, "bind")
         return {name: messages for name, messages in errors.items() if messages}
 
     async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str | None:
@@ -158,6 +160,7 @@ class TopologyDeclarer:
 
         The counts are unknown if the broker denies access, or if the queue's leader does not respond.
         """
+        counts: tuple[int | None, int | None] | None
         counts = await self._declare_passively(_get_counts_or_unknown, queue, if_denied=(None, None))
         if counts is None:
             return None

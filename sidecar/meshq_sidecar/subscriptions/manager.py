@@ -17,7 +17,7 @@ from typing import Any
 
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
-from meshq.core.protocol.declarations import Topology, dead_letter_topology, subscription_topology, subtract_topology
+from meshq.core.protocol.declarations import Topology, dead_letter_topology, subscription_topology
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions import declarations
 from meshq.core.subscriptions.model import Subscription, SubscriptionMode, build_subscription_topology
@@ -214,12 +214,13 @@ class SubscriptionManager:
 
     async def consume_orphan(self, subscription: Subscription) -> None:
         """Unbind an orphaned subscription, and deliver the events that remain in its queues to the app."""
-        topology = build_subscription_topology(subscription, self.service, self.major)
-        needed_for_retries = sum((subscription_topology(queue.name) for queue in topology.queues), Topology())
-        event_bindings = subtract_topology(topology, needed_for_retries).bindings
-        if await undeclare_all(self.broker, [Topology(bindings=event_bindings)]):
+        bindings = build_subscription_topology(subscription, self.service, self.major).bindings
+        if await undeclare_all(self.broker, [Topology(bindings=bindings)]):
             queues = declarations.get_queues(self.service_record, subscription.to_declaration(self.major))
             for stats in await self.broker.stats(queues):
+                retry_binding = Topology(bindings=subscription_topology(stats.queue).bindings)
+                await self._declare_again(retry_binding)
+                self.broker.forget_topology(retry_binding)
                 self.consumers.add(build_queue_source(subscription, self.identity, stats.queue))
 
     def stop_consuming_orphan(self, subscription: Subscription) -> None:
@@ -231,25 +232,22 @@ class SubscriptionManager:
     async def redeclare(self, record_keys: Collection[str]) -> None:
         """Declare some of this instance's subscriptions again, in case another instance has removed them."""
         async with self._change_lock:
-            topologies = [
-                active.topology for active in self._active.values() if active.record.record_key in record_keys
-            ]
-            await self._declare_again(topologies)
+            subscriptions = [active for active in self._active.values() if active.record.record_key in record_keys]
+            await asyncio.gather(*(self._declare_again(active.topology) for active in subscriptions))
 
     async def restore_orphan(self, subscription: Subscription) -> None:
-        """Declare the queues and bindings that this instance has removed, although an instance needs them again."""
-        if subscription.mode is SubscriptionMode.BROADCAST:  # only its own instance can remove such a queue
+        """Declare an orphan that this instance removed while another instance was declaring it."""
+        if subscription.mode is SubscriptionMode.BROADCAST:  # its queues are exclusive, so none was removed
             return
         topology = build_subscription_topology(subscription, self.service, self.major)
         async with self._change_lock:
-            await self._declare_again([topology])
+            await self._declare_again(topology)
             if all(active.topology != topology for active in self._active.values()):
                 self.broker.forget_topology(topology)
 
-    async def _declare_again(self, topologies: list[Topology]) -> None:
-        for topology in topologies:
-            self.broker.forget_topology(topology)  # `declare` skips the parts that it has already declared
-        await run_with_timeout(asyncio.gather(*map(self.broker.declare, topologies)), BROKER_TIMEOUT_SECONDS)
+    async def _declare_again(self, topology: Topology) -> None:
+        self.broker.forget_topology(topology)  # `declare` skips the parts that it has already declared
+        await run_with_timeout(self.broker.declare(topology), BROKER_TIMEOUT_SECONDS)
 
     def _is_consumed(self, queue: str) -> bool:
         return any(queue in active.consumed_queues for active in self._active.values())
@@ -342,14 +340,14 @@ class SubscriptionManager:
             SubscriptionConflictError: The broker rejected the topology, or the external queue cannot be consumed.
             ProblemError: A broker permission is missing.
         """
-        has_existed = bool(await self.broker.stats(active.queues[:1]))
+        queue_existed = bool(await self.broker.stats(active.queues[:1]))
         confirmed = await run_with_timeout(self.broker.declare(active.topology), BROKER_TIMEOUT_SECONDS)
         error = views.describe_rejection(active, self.broker.state)
         if not error:
             error = await self._find_external_queue_error(active)
         if not error:
             return confirmed
-        if has_existed:
+        if queue_existed:
             self.broker.forget_topology(active.topology)
         else:
             await active.undeclare(lambda: self.service_record)

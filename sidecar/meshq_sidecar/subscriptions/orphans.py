@@ -9,7 +9,7 @@ only its own declarations, and queues remain while another major version declare
 
 One instance can declare a subscription while another removes it as an orphan. So the removing instance reads the record
 again afterwards, and restores the subscription if it has been reported meanwhile. The declaring instance repeats its
-declaration after its first report, and after a gap in its reports. In any order, the queues and bindings end up in place.
+declaration after its first report, and after a gap in its reports.
 
 An SDK app dispatches by event rather than by subscription name. Events that an earlier release left in a subscription
 with another name or subscription mode are therefore delivered to the current release.
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import format_topic
-from meshq.core.protocol.declarations import QueueSpec, Topology
+from meshq.core.protocol.declarations import Topology, subscription_topology
 from meshq.core.subscriptions.declarations import get_queues, is_declared_by_other_version
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
@@ -40,7 +40,10 @@ RESUBSCRIBE_GRACE_MS = 600_000
 After that, an empty subscription is removed as orphaned, and events published later are missed.
 """
 LAPSE_SECONDS = ORPHANED_AFTER_MS / 1000 - REPORT_INTERVAL_SECONDS / 2
-"""After this long without a report, another instance may have taken a subscription for an orphan."""
+"""After this long without a report, another instance may have treated a subscription as orphaned.
+
+The margin allows for a Redis failover, which can change the clock by which a record ages.
+"""
 LOG_INTERVAL_SECONDS = 600.0
 """Interval between repeated log messages about the same orphaned subscription."""
 
@@ -94,13 +97,13 @@ class OrphanCleaner:
             await self._start_draining(record)
 
     async def _may_have_queues(self, queues: list[str]) -> bool:
-        """Return whether one of the queues exists, or the broker cannot be asked."""
+        """Return whether one of the queues exists, or the broker is unavailable."""
         return bool(await self.broker.stats(queues)) or not self.broker.state.can_consume
 
     async def _start_draining(self, record: SubscriptionRecord) -> None:
-        if record.record_key not in self._draining_orphans:
-            self._draining_orphans[record.record_key] = record, self.clock.monotonic()
-            await self.subscription_manager.consume_orphan(record.subscription)
+        """Start to consume an orphan. If the broker is unavailable, a later sweep calls this again."""
+        self._draining_orphans.setdefault(record.record_key, (record, self.clock.monotonic()))
+        await self.subscription_manager.consume_orphan(record.subscription)
 
     async def run(self) -> None:
         while True:
@@ -222,8 +225,14 @@ class OrphanCleaner:
 
     async def _restore_if_declared_again(self, orphan: SubscriptionRecord) -> bool:
         """Undo an orphan's removal from the broker if an instance has reported it since. Return whether one has."""
-        records = await self._sync_records()
-        is_declared = any(record.record_key == orphan.record_key and not record.is_orphaned for record in records)
+        queues = orphan.declaration.queues(self._service)
+        records = await self.registry.subscriptions.sync_subscriptions(self._service)
+        is_declared = any(
+            record.record_key == orphan.record_key
+            or (record.major != self._major and record.declaration.queues(self._service) == queues)
+            for record in records
+            if not record.is_orphaned
+        )
         if is_declared:
             await self.subscription_manager.restore_orphan(orphan.subscription)
         return is_declared
@@ -254,7 +263,9 @@ class OrphanCleaner:
         return sum(stats.ready or 0 for stats in queue_stats)
 
     async def _delete_orphan(self, record: SubscriptionRecord) -> None:
-        """Delete an orphaned subscription's queues and bindings, and then its record, by which a sweep finds them.
+        """Delete an orphaned subscription's queues, bindings and registry record.
+
+        The record is removed last, so that a later sweep can finish an interrupted deletion.
 
         Raises:
             BrokerUnavailableError: A queue may still exist.
@@ -264,10 +275,9 @@ class OrphanCleaner:
             return
         own_queues, shared_queues = self._split_own_and_shared_queues(record)
         bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
-        unused_parts = Topology(
-            queues=tuple(QueueSpec(queue, arguments=()) for queue in own_queues),
-            bindings=tuple(binding for binding in bindings if binding.destination in shared_queues),
-        )
+        unused_parts = Topology(bindings=tuple(binding for binding in bindings if binding.destination in shared_queues))
+        for queue in own_queues:  # with its binding for retries, so that none arrives just before the deletion
+            unused_parts += subscription_topology(queue)
         # Unlike `delete_queue`, this keeps a queue that has only appeared empty, because it had no leader.
         await self.broker.undeclare(unused_parts)
         if await self._restore_if_declared_again(record):

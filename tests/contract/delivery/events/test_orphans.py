@@ -205,7 +205,7 @@ async def test_events_queued_for_a_renamed_sdk_subscription_are_still_delivered(
     assert not await has_queue(harness, QUEUE)
 
 
-async def test_event_of_a_renamed_sdk_subscription_is_retried(harness: Harness) -> None:
+async def test_event_of_a_renamed_sdk_subscription_is_retried_while_its_queue_exists(harness: Harness) -> None:
     old = await start_subscriber(harness)
     await subscribe_like_sdk(old, "settled")
     await old.kill()
@@ -217,6 +217,23 @@ async def test_event_of_a_renamed_sdk_subscription_is_retried(harness: Harness) 
     await asyncio.sleep(120)
 
     assert get_numbers(new)[:2] == [1, 1]
+
+
+async def test_events_of_a_subscription_that_was_replaced_during_a_broker_outage_are_delivered(
+    harness: Harness,
+) -> None:
+    shop = await start_subscriber(harness)
+    payments = await harness.start_client("payments")
+    await subscribe_like_sdk(shop, "settled")
+
+    with harness.faults.outage("broker", shop):
+        await publish_numbers(payments, [1])
+        replacement = subscription(event="payments.refunded", path="/.meshq/on/settled")
+        assert (await shop.api(f"PUT {URL}", json=replacement)).status == 202
+    await asyncio.sleep(120)
+
+    assert get_numbers(shop) == [1]
+    assert not await has_queue(harness, QUEUE)
 
 
 async def test_subscription_that_was_unbound_while_its_instance_lacked_redis_is_restored(harness: Harness) -> None:
@@ -254,14 +271,15 @@ async def begin_slow_deletion(harness: Harness, monkeypatch: pytest.MonkeyPatch)
     return shop
 
 
+@pytest.mark.parametrize("version", ["1.0.0", "2.0.0"])
 async def test_subscription_that_is_declared_during_its_deletion_is_restored(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
-    rollback = await start_subscriber(harness)
-    await pause(rollback)  # so that its queue has no consumer
+    other = await harness.start("shop", version)
+    await pause(other)  # so that its queue has no consumer
     shop = await begin_slow_deletion(harness, monkeypatch)
 
-    assert (await rollback.api(f"PUT {URL}", json=subscription())).status == 201
+    assert (await other.api(f"PUT {URL}", json=subscription())).status == 201
     await asyncio.sleep(1)
     await publish_numbers(shop, [1])
 

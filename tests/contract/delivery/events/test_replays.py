@@ -117,6 +117,33 @@ async def test_stream_replay_from_next_delivers_events_published_while_the_subsc
     assert await wait_for_numbers(harness, 2, first, second) == [3, 4]
 
 
+async def test_stream_replay_from_next_delivers_events_published_while_it_waits_for_redis(harness: Harness) -> None:
+    payments = await start_publisher(harness, 1)
+    shop = await start_subscriber(harness)
+    await asyncio.sleep(2)  # the position is stored in whole seconds
+
+    with harness.faults.outage("store", shop):
+        assert (await shop.api(f"PUT {URL}", json=replay_subscription("next"))).status == 201
+        await publish_numbers(payments, [1])
+        await asyncio.sleep(5)
+
+    assert await wait_for_numbers(harness, 1, shop) == [1]
+
+
+@all_brokers
+async def test_rejected_change_of_mode_does_not_duplicate_the_events_of_a_stream_replay(harness: Harness) -> None:
+    payments = await start_publisher(harness)
+    old = await start_subscriber(harness, replay_subscription())
+    new = await start_subscriber(harness)
+
+    assert (await new.api(f"PUT {URL}", json=subscription("again", "exclusive"))).status == 409
+
+    await publish_numbers(payments, [1])
+    await wait_for_numbers(harness, 1, old)
+    await publish_numbers(payments, [2])
+    assert await wait_for_numbers(harness, 2, old) == [1, 2]
+
+
 @all_brokers
 async def test_stream_replay_waits_for_a_missing_event_log_without_affecting_readiness(harness: Harness) -> None:
     shop = await start_subscriber(harness, replay_subscription())
