@@ -207,8 +207,8 @@ PLANTED_BUGS = {
     "sidecars ignore the purge watermark": PlantedBug(
         invariants.purge_prevents_retries,
         Scenario.parse(seed=2, options="events,retry,purge"),
-        f"{INBOUND}.layers.purge._is_purged",
-        lambda *_: False,
+        f"{INBOUND}.layers.purge._get_cutoff_ms",
+        lambda *_: None,
     ),
     "overflow is not reported": PlantedBug(
         invariants.backlog_is_counted,
