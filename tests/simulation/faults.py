@@ -202,7 +202,12 @@ async def lose_statistics(cluster: Cluster, rng: Random) -> None:
 async def restart_redis(cluster: Cluster, rng: Random) -> None:
     """Stop a Redis that has no replica, and start it again with its data."""
     faults = cluster.harness.faults
-    with cluster.record_period("redis-outage"), faults.outage("store"), faults.outage("registry"):
+    with (
+        cluster.record_period("redis-outage"),
+        cluster.record_period("redis-stop"),  # a full Redis is an outage too, but can still be read
+        faults.outage("store"),
+        faults.outage("registry"),
+    ):
         await asyncio.sleep(draw_duration(rng))
         faults.restart_redis()
 
