@@ -250,6 +250,8 @@ class RequestReplyClient:
                             self.inbox.send_reset(call.id, event.address)
                     case Signal.TIMER if copy_state is not _CopyState.DUE and self._try_reroute(call):
                         break
+                    case Signal.UNROUTABLE if self._try_reroute(call):  # its version was retired while it waited
+                        break
                     case Signal.TIMER if copy_state is _CopyState.BACKING_OFF:
                         copy_state = _CopyState.DUE
                     case Signal.UNROUTABLE | Signal.DISCONNECTED | Signal.MAYBE_LOST if copy_state is _CopyState.QUEUED:

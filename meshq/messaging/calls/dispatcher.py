@@ -198,7 +198,7 @@ class Dispatcher:
     def find_other_route(self, call: PendingCall) -> Route | None:
         """Find another major version for a call that no instance of its topic may take.
 
-        An unversioned call leaves a stopped version. A *captured* call, which was addressed to a Kubernetes Service,
+        An unversioned call leaves a stopped or retired version. A *captured* call, addressed to a Kubernetes Service,
         can go to any version that the Service selects. Other calls get None. In a stale snapshot, a version counts as
         stopped if all its instances are silent.
         """
@@ -209,7 +209,9 @@ class Dispatcher:
         if self._balancer.list_eligible(call.route.topic, restriction, now):
             return None
         snapshot = self._sender.snapshots.snapshot
-        is_stopped = get_topic_major(call.route.topic) in list_stopped_majors(snapshot, call.service)
+        major = get_topic_major(call.route.topic)
+        is_retired = call.service in snapshot.services and major not in snapshot.services[call.service].majors
+        is_stopped = is_retired or major in list_stopped_majors(snapshot, call.service)
         if restriction.port is None and not (is_stopped and call.app_request.address.selector is None):
             return None
         addresses = [call.app_request.address]

@@ -390,6 +390,20 @@ async def test_returned_call_does_not_go_to_the_end_of_the_backlog(harness: Harn
     assert list_numbers(orders).index(1) <= 2
 
 
+async def test_call_goes_to_the_successor_if_its_version_is_retired_during_a_broker_outage(harness: Harness) -> None:
+    old = await start_orders(harness)
+    shop = await harness.start_client("shop")
+    with harness.faults.outage("broker", shop):
+        call = shop.call("orders")
+        await asyncio.sleep(1)
+        await old.terminate()
+        await start_orders(harness, "2.0.0", seconds=0)
+        assert (await harness.control("POST /v1/retire/orders@1", json={"force": True})).status == 200
+        await asyncio.sleep(15)
+
+    assert (await call).status == 200
+
+
 @pytest.mark.usefixtures("queue_of_four")
 async def test_overflow_of_a_stopped_major_version_moves_to_its_successor_at_once(harness: Harness) -> None:
     await (await start_orders(harness)).terminate()
