@@ -173,9 +173,11 @@ class Health:
             self.errors = OutcomeWindow()
 
 
-def get_expected_latency(instance: Health, siblings: Iterable[Health]) -> float:
-    """Return a successful call's seconds at the siblings, or else at the instance, or 0 if there was none."""
-    latencies = [sibling.latency_seconds for sibling in siblings if sibling.latency_seconds is not None]
-    if latencies:
-        return median_low(latencies)
-    return instance.latency_seconds or 0.0
+def get_expected_latency(instances: Iterable[Health]) -> float:
+    """Return a successful call's seconds at the median instance, or 0 if no call has succeeded.
+
+    The value is the same for all instances. A hanging one keeps its last latency, so a comparison with only the siblings
+    would hold the busy, healthy instances to a stricter limit than the hanging one.
+    """
+    latencies = [each.latency_seconds for each in instances if each.latency_seconds is not None]
+    return median_low(latencies) if latencies else 0.0

@@ -5,7 +5,7 @@ The candidates narrow in four steps:
 - Ready: the ready instances of the call's topic (a service's major version) in the registry snapshot.
 - Allowed: the ready instances that the call's `Restriction` and the service's traffic split allow.
 - Eligible: the allowed instances without the ejected ones, which fail far more often than the rest (outliers.py),
-  and the stalled ones, which have long responded to none of their calls. With session affinity, only the session's
+  and the stalled ones, which have stopped responding to their calls. With session affinity, only the session's
   instance is eligible.
 - Available: the eligible instances that respond, and have room for another call from this caller.
 
@@ -52,6 +52,8 @@ UNREACHABLE_SECONDS = 0.5
 """How long an instance's queue counts as missing after the broker has returned a message. Pings keep renewing this."""
 STALLED_SECONDS = 30.0
 """An instance is stalled once it has responded to none of this caller's calls for this long. Its app may hang."""
+STALLED_ABANDONED_CALLS = 5
+"""It is also stalled once clients have abandoned this many of its calls in a row, until it responds or holds no call."""
 RESPONSIVE_WAIT_SECONDS = 1.0
 """Once a call has waited this long, the responsive instances have no room, and a stalled one may take it."""
 EXPIRED_LEASE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN})
@@ -127,6 +129,8 @@ class Target:
     open_stream_count: int = 0
     """The number of responses that it is still streaming to this caller. They are load, but occupy no slot."""
     replied_at: float = -math.inf
+    abandoned_call_count: int = 0
+    """The number of its calls whose client has disconnected since `replied_at`."""
     backoff_until: float = 0.0
     owes_response_since: float = math.inf
     """The monotonic time of the oldest message to which the instance has not responded; infinity if there is none."""
@@ -202,6 +206,7 @@ class Target:
         """Record a reply. Its call still counts in `held_call_count`, as it does in `on_rejected`."""
         self.owes_response_since = math.inf
         self.replied_at = now
+        self.abandoned_call_count = 0
         self.record_round_trip(seconds)
         if self.held_call_count >= self.window:
             self.window += 1
@@ -460,8 +465,8 @@ class Balancer:
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
         """Return whether `seconds` without a response is much longer than a successful call takes."""
-        siblings = [each.health for each in self._list_allowed(topic, restriction, now) if each is not target]
-        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(target.health, siblings)
+        group = {target, *self._list_allowed(topic, restriction, now)}
+        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(each.health for each in group)
 
     def _list_comparable(self, target: Target, topic: str, restriction: Restriction, now: float) -> list[Target]:
         """Return the instance and its siblings, or nothing if outlier detection does not apply to the call."""

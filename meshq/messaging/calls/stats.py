@@ -104,6 +104,8 @@ class CallStats:
         """Count a disconnect before the response headers, which is how a client without a deadline times out."""
         now = self._clock.monotonic()
         seconds = now - call.started_at
+        if call.holder is not None:
+            call.holder.abandoned_call_count += 1
         # A gRPC client cancels a call at its deadline.
         has_expired = not call.is_timeout_extensible and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds)
         if has_expired or self._has_holder_hung(call, now):

@@ -19,7 +19,14 @@ from msgspec import Struct
 
 from meshq.core.protocol import frames
 from meshq.core.registry.capture import ServicePort
-from meshq.messaging.calls.balancer import LOST_SECONDS, STALLED_SECONDS, Balancer, Restriction, Target
+from meshq.messaging.calls.balancer import (
+    LOST_SECONDS,
+    STALLED_ABANDONED_CALLS,
+    STALLED_SECONDS,
+    Balancer,
+    Restriction,
+    Target,
+)
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
@@ -192,9 +199,11 @@ class CallTimers:
         stalled = set()
         for call in self._calls:
             holder = call.holder
-            if holder is None or holder.replied_at > cutoff or call.started_at + call.waited_seconds > cutoff:
+            if holder is None:
                 continue
-            if self._get_last_upload_progress(call, now) <= cutoff:
+            unanswered_since = max(holder.replied_at, call.started_at + call.waited_seconds)
+            is_overdue = unanswered_since <= cutoff and self._get_last_upload_progress(call, now) <= cutoff
+            if is_overdue or holder.abandoned_call_count >= STALLED_ABANDONED_CALLS:
                 stalled.add(holder)
         return stalled
 

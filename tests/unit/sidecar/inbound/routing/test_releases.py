@@ -470,6 +470,37 @@ async def test_disconnects_eject_a_hanging_instance_before_any_call_has_succeede
     assert await web.metric("meshq_outlier_ejections_total") == 1
 
 
+async def test_instance_that_begins_to_hang_is_ejected_beside_a_slow_sibling(harness: Harness) -> None:
+    await start(harness, seconds=5)
+    hanging = await start(harness, seconds=0.1)
+    web = await harness.start_client("web")
+    await asyncio.gather(*(web.call("ocr") for _ in range(4)))
+    hanging.app.respond_with(200, after=1000)
+
+    for _ in range(20):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(web.call("ocr"), timeout=8)
+
+    assert await web.metric("meshq_outlier_ejections_total") > 0
+
+
+async def test_hanging_instance_is_avoided_if_clients_are_barely_more_patient_than_a_call_takes(
+    harness: Harness,
+) -> None:
+    await start(harness, seconds=5)
+    web = await harness.start_client("web")
+    await web.call("ocr")
+    hanging = await start(harness, seconds=1000)
+
+    calls = []
+    for _ in range(60):
+        calls.append(asyncio.create_task(asyncio.wait_for(web.call("ocr"), timeout=8)))
+        await asyncio.sleep(1)
+    await asyncio.gather(*calls, return_exceptions=True)
+
+    assert len(hanging.app.requests) <= 8 + 6, "its share until the fifth disconnect, and then one call at a time"
+
+
 async def test_ejected_instance_gets_no_backlog_before_the_caller_sees_a_pause_end(harness: Harness) -> None:
     healthy = await start(harness)
     broken = await start(harness)
