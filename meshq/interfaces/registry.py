@@ -71,7 +71,7 @@ class RegistrySubscriptions(Protocol):
     """The records of the services' event subscriptions. Every method may raise `RegistryUnavailableError`."""
 
     async def sync_subscriptions(
-        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+        self, service: str, reported: Sequence[SubscriptionRecord] = (), *, instance: str = ""
     ) -> Sequence[SubscriptionRecord]:
         """Record an instance's subscriptions, and return all recorded subscriptions of its service.
 
@@ -81,10 +81,18 @@ class RegistrySubscriptions(Protocol):
         Args:
             service: The subscribing service.
             reported: The current subscriptions of one instance. If it is empty, the call only reads.
+            instance: The ID of that instance, or "" if the records are being restored.
         """
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
         """Return the recorded subscriptions of several services in one request, in the given order."""
+
+    async def withdraw_subscription(self, service: str, record: SubscriptionRecord, *, instance: str) -> bool:
+        """Withdraw an instance's report of a subscription. Of several concurrent calls, the last sees all withdrawn.
+
+        Returns:
+            Whether another registered instance has reported it within `ORPHANED_AFTER_MS`.
+        """
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         """Remove the record that one major version has a subscription, and increase the registry's revision.

@@ -59,3 +59,6 @@ class RegistryKeys:
 
     def subscription_keys(self, service: str) -> list[str]:
         return [*self.service_keys(service), f"mq:{{{self._mesh_name}:{service}}}:subscriptions"]
+
+    def subscriber_keys(self, service: str) -> list[str]:
+        return [*self.subscription_keys(service), f"mq:{{{self._mesh_name}:{service}}}:subscribers"]

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, SubscriptionRecord
 from meshq.registry.redis import records
 from meshq.registry.redis.change_log import ChangeLog
 from meshq.registry.redis.keys import RegistryKeys
@@ -31,10 +31,10 @@ class RedisSubscriptions:
         self._change_log = change_log
 
     async def sync_subscriptions(
-        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+        self, service: str, reported: Sequence[SubscriptionRecord] = (), *, instance: str = ""
     ) -> Sequence[SubscriptionRecord]:
         args = [part for record in reported for part in (record.record_key, records.encode_subscription(record))]
-        reply = await self._update_subscriptions(service, reported=args)
+        reply = await self._update_subscriptions(service, instance=instance, reported=args)
         return list(records.decode_subscriptions(reply.fields_and_values, reply.now_ms))
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
@@ -52,15 +52,19 @@ class RedisSubscriptions:
                 subscriptions.append([])
         return subscriptions
 
+    async def withdraw_subscription(self, service: str, record: SubscriptionRecord, *, instance: str) -> bool:
+        keys = self._keys.subscriber_keys(service)
+        return bool(await self._script_runner.run("service/withdraw_subscription", keys, (instance, record.record_key)))
+
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         reply = await self._update_subscriptions(service, removed_key=record.record_key)
         return bool(reply.was_removed)
 
     async def _update_subscriptions(
-        self, service: str, *, removed_key: str = "", reported: Sequence[str] = ()
+        self, service: str, *, removed_key: str = "", instance: str = "", reported: Sequence[str] = ()
     ) -> _SubscriptionsReply:
-        keys = self._keys.subscription_keys(service)
-        args = (removed_key, *reported)
+        keys = self._keys.subscriber_keys(service)
+        args = (removed_key, instance, ORPHANED_AFTER_MS, *reported)
         reply = _SubscriptionsReply._make(await self._script_runner.run("service/subscriptions", keys, args))
         if reply.has_unlogged_change:
             await self._change_log.log_service_data_change("subscriptions", service, reply.now_ms)

@@ -91,14 +91,21 @@ class ActiveSubscription:
         """Remove the queues, bindings and replay position, unless another major version uses them."""
         if self.replay_copier is not None and not is_declared_by_other_version(get_service(), self.declaration):
             await self.replay_copier.clear_position()
-        forwarded_queues = self.declaration.forwarded_queues(self.identity.service, get_service().majors)
-        other_queues = {*self.version_queues, *forwarded_queues}
-        topologies = [self.topology] + [subscription_topology(queue) for queue in other_queues]
-        if is_declared_by_other_version(get_service(), self.declaration):  # the snapshot may have changed meanwhile
-            for topology in topologies:
-                self.broker.forget_topology(topology)
+        service = get_service()  # the snapshot may have changed meanwhile
+        if is_declared_by_other_version(service, self.declaration):
+            self.forget(service)
         else:
-            await undeclare_all(self.broker, topologies)
+            await undeclare_all(self.broker, self._list_topologies(service))
+
+    def forget(self, service: ServiceRecord) -> None:
+        """Stop maintaining the queues and bindings, but leave them on the broker for other instances."""
+        for topology in self._list_topologies(service):
+            self.broker.forget_topology(topology)
+
+    def _list_topologies(self, service: ServiceRecord) -> list[Topology]:
+        forwarded_queues = self.declaration.forwarded_queues(self.identity.service, service.majors)
+        other_queues = {*self.version_queues, *forwarded_queues}
+        return [self.topology] + [subscription_topology(queue) for queue in other_queues]
 
     def consume_assigned_queues(self, routes: EventRoutes, sticky_header: str) -> None:
         if self._splitter is not None:

@@ -2,8 +2,8 @@
 
 A subscription belongs to the service. All instances of all major versions that declare it share its queues, and
 `meshq.core.subscriptions.routing` determines which of them this instance consumes. If an instance deletes a
-subscription that no other major version declares, the subscription receives no more events. A subscription created
-through the API lasts as long as this sidecar. Its queue remains, so the app receives the missed events when it
+subscription that no other instance or major version declares, the subscription receives no more events. A subscription
+created through the API lasts as long as this sidecar. Its queue remains, so the app receives the missed events when it
 subscribes again.
 """
 
@@ -190,7 +190,7 @@ class SubscriptionManager:
             return previous_record, views.as_json(active, self.broker.state, confirmed=confirmed)
 
     async def delete(self, name: str) -> SubscriptionRecord | None:
-        """Delete the subscription from this instance, and from the broker unless another major version declares it.
+        """Delete the subscription from this instance, and from the broker unless another instance declares it.
 
         Its queues are removed only if they are empty and no other instance consumes them.
 
@@ -211,6 +211,15 @@ class SubscriptionManager:
                 )
             await self._remove(active)
             return active.record
+
+    async def may_be_declared_by_sibling(self, record: SubscriptionRecord) -> bool:
+        """Withdraw this instance's report of a subscription, and return whether another of its version may have it."""
+        try:
+            return await self.registry.subscriptions.withdraw_subscription(
+                self.service, record, instance=self.identity.instance
+            )
+        except RegistryUnavailableError:  # if none has it, it becomes an orphan
+            return any(each.id != self.identity.instance for each in self.service_record.get_instances(self.major))
 
     async def consume_orphan(self, subscription: Subscription) -> None:
         """Unbind an orphaned subscription, and deliver the events that remain in its queues to the app."""
@@ -296,7 +305,11 @@ class SubscriptionManager:
     async def _remove(self, active: ActiveSubscription) -> None:
         await active.stop()
         del self._active[active.subscription.name]
-        await active.undeclare(lambda: self.service_record)
+        shares_queues = active.subscription.mode is not SubscriptionMode.BROADCAST
+        if shares_queues and await self.may_be_declared_by_sibling(active.record):
+            active.forget(self.service_record)
+        else:
+            await active.undeclare(lambda: self.service_record)
 
     async def _sync_with_registry(self, *own_records: SubscriptionRecord) -> None:
         """Report subscriptions to the registry, then wait until the snapshot includes other versions' subscriptions.
@@ -308,7 +321,9 @@ class SubscriptionManager:
             return
         with suppress(RegistryUnavailableError, TimeoutError):
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_SECONDS):
-                records = await self.registry.subscriptions.sync_subscriptions(self.service, own_records)
+                records = await self.registry.subscriptions.sync_subscriptions(
+                    self.service, own_records, instance=self.identity.instance
+                )
                 registered = {record.declaration for record in records}
                 while not declarations.is_up_to_date(self.service_record, registered, self.major):
                     self._snapshot_changed.clear()

@@ -42,7 +42,7 @@ After that, an empty subscription is removed as orphaned, and events published l
 LAPSE_SECONDS = ORPHANED_AFTER_MS / 1000 - REPORT_INTERVAL_SECONDS / 2
 """After this long without a report, another instance may have treated a subscription as orphaned.
 
-The margin allows for a Redis failover, which can change the clock by which a record ages.
+It must exceed the report interval plus a declaration's timeout, or a slow broker would cause endless redeclarations.
 """
 LOG_INTERVAL_SECONDS = 600.0
 """Interval between repeated log messages about the same orphaned subscription."""
@@ -89,6 +89,9 @@ class OrphanCleaner:
         are orphaned, unless another instance declares the subscription. After a replacement they are still delivered to
         the app.
         """
+        if await self.subscription_manager.may_be_declared_by_sibling(record):
+            await self.subscription_manager.restore_orphan(record.subscription)  # in case that began during the removal
+            return
         own_queues, _ = self._split_own_and_shared_queues(record)
         if not await self._may_have_queues(own_queues):
             with suppress(RegistryUnavailableError):
@@ -214,7 +217,8 @@ class OrphanCleaner:
         """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
         own_records = self.subscription_manager.list_records()
         started_at = self.clock.monotonic()
-        records = await self.registry.subscriptions.sync_subscriptions(self._service, own_records)
+        instance = self.subscription_manager.identity.instance
+        records = await self.registry.subscriptions.sync_subscriptions(self._service, own_records, instance=instance)
         lapsed_before = self.clock.monotonic() - LAPSE_SECONDS
         own_keys = [record.record_key for record in own_records]
         lapsed_keys = {key for key in own_keys if self._reported_at.get(key, -math.inf) <= lapsed_before}
@@ -226,7 +230,11 @@ class OrphanCleaner:
     async def _restore_if_declared_again(self, orphan: SubscriptionRecord) -> bool:
         """Undo an orphan's removal from the broker if an instance has reported it since. Return whether one has."""
         queues = orphan.declaration.queues(self._service)
-        records = await self.registry.subscriptions.sync_subscriptions(self._service)
+        try:
+            records = await self.registry.subscriptions.sync_subscriptions(self._service)
+        except RegistryUnavailableError:
+            await self.subscription_manager.restore_orphan(orphan.subscription)  # a later sweep removes it again
+            raise
         is_declared = any(
             record.record_key == orphan.record_key
             or (record.major != self._major and record.declaration.queues(self._service) == queues)

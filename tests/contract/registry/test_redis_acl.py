@@ -127,7 +127,8 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             )
             assert list(await control.reports.get_callers("orders")) == [(2, "shop")]
             assert [item.report for item in await control.reports.get_reports()] == [LoadReport(slots=2)]
-            await registry.subscriptions.sync_subscriptions("orders", [PAID])
+            await registry.subscriptions.sync_subscriptions("orders", [PAID], instance="a")
+            assert not await registry.subscriptions.withdraw_subscription("orders", PAID, instance="a")
             assert [item.subscription for item in await control.subscriptions.sync_subscriptions("orders")] == [
                 PAID.subscription
             ]

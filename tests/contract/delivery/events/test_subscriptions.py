@@ -1,5 +1,6 @@
 """The subscriptions API: an application creates, changes and deletes its subscriptions."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -103,6 +104,31 @@ async def test_deleting_a_subscription_keeps_its_queued_events(harness: Harness)
     assert await harness.depth(QUEUE) == (3, 0)
     assert (await shop.api(f"PUT {URL}", json=subscription())).status == 201
     assert await wait_for_numbers(harness, 3, shop) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("method", ["DELETE", "PUT"])
+async def test_subscription_ends_only_when_the_last_instance_removes_it(harness: Harness, method: str) -> None:
+    first, second, last = [await start_subscriber(harness, subscription()) for _ in range(3)]
+    body = subscription(event="a.b") if method == "PUT" else None
+
+    assert (await first.api(f"{method} {URL}", json=body)).status < 300
+    with harness.faults.outage("registry", second):
+        assert (await second.api(f"{method} {URL}", json=body)).status < 300
+    await asyncio.sleep(60)
+    await publish_numbers(last, [1])
+    assert await wait_for_numbers(harness, 1, last) == [1]
+
+    assert (await last.api(f"{method} {URL}", json=body)).status < 300
+    assert (await last.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+
+
+@all_brokers
+async def test_subscription_ends_if_all_instances_delete_it_at_once(harness: Harness) -> None:
+    pods = [await start_subscriber(harness, subscription()) for _ in range(2)]
+
+    await asyncio.gather(*(pod.api(f"DELETE {URL}") for pod in pods))
+
+    assert (await pods[0].publish(EVENT)).headers["Meshq-Subscribers"] == "0"
 
 
 async def test_changing_a_subscriptions_mode_is_rejected_as_a_conflict(harness: Harness) -> None:
