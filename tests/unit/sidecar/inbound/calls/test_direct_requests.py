@@ -286,6 +286,27 @@ async def test_requests_that_wait_on_a_few_connections_do_not_lock_out_another_c
         assert {(await response).status for response in responses} == {200}
 
 
+async def test_small_requests_do_not_lock_out_an_http2_client(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **LITTLE_MEMORY, **ONE_SLOT)
+    response = send(harness, body=bytes(20_000))
+    running = await orders.app.next_request()
+    while not response.done():  # until the memory is full
+        response = send(harness, body=bytes(20_000))
+        await asyncio.sleep(0.01)
+    running.respond()
+    await orders.app.next_request()
+    async with AsyncExitStack() as clients:
+        client = Http2Client(HOST, HTTP_PORT, max_response=1000, max_header=1000)
+        clients.push_async_callback(client.close)
+
+        call = harness.spawn(client.send(HttpRequest(b"GET", b"/", [], body=b""), timeout=60))
+
+        await asyncio.sleep(0.1)
+        assert not call.done(), "it waits in the room that a smaller request has left"
+
+
 async def test_burst_of_streams_displaces_only_half_of_another_connections_waiting_requests(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
