@@ -1,7 +1,7 @@
 """Retires (decommissions) a major version if it is no longer used, or reports what still uses it.
 
 An instance may register, or a message may arrive, between the check and the deletion. The registry checks again for
-instances and the broker for messages, so a version that is back in use is not retired.
+instances, and the broker for messages. A queue that has one is kept, and remains visible under its service.
 """
 
 import asyncio
@@ -154,7 +154,8 @@ class VersionRetirer:
             )
         await self._end_pauses(version)
         deletion_obstacles = [
-            Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
+            Obstacle("messages", name, f"{name} {reason}")
+            for name, reason in (await self.delete_queues(preview.queues)).items()
         ]
         # Without subscriptions to report, `sync_subscriptions` only reads.
         for subscription in await self.registry_cache.registry.subscriptions.sync_subscriptions(version.service):

@@ -6,6 +6,7 @@ from typing import cast
 
 import pytest
 
+from meshq.broker.embedded.broker import EmbeddedBroker
 from meshq.control.cleanup import retire
 from meshq.control.cleanup.retire import (
     DELETION_UNKNOWN_MESSAGE,
@@ -240,6 +241,29 @@ async def test_retire_warns_about_delayed_messages(harness: Harness) -> None:
     assert "1 message in the mesh is delayed or awaiting a retry" in result.err
 
 
+async def test_job_that_retire_has_not_counted_stays_visible_and_runs(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ reports a quorum queue as empty between the crash of its leader and the next election."""
+    await (await harness.start("orders")).terminate()
+    await harness.start("orders", "2.0.0")
+    await (await harness.start_client("shop")).send("orders@1")
+    stats = EmbeddedBroker.stats
+
+    async def report_empty(broker: EmbeddedBroker, queues: Sequence[str]) -> list[QueueStats]:
+        return [QueueStats(each.queue, ready=0, consumers=0) for each in await stats(broker, queues)]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(EmbeddedBroker, "stats", report_empty)
+        response = await harness.control("POST /v1/retire/orders@1", json={"idleFor": "0s"})
+
+    assert f"{QUEUES[1]} was not deleted" in response.json()["detail"]
+    rows = (await harness.control("GET /v1/queues?service=orders")).json()
+    assert [row["ready"] for row in rows if row["topic"] == OLD] == [1]
+    restarted = await harness.start("orders")
+    await harness.until(lambda: len(restarted.app.requests) == 1)
+
+
 async def test_retire_fails_while_the_registry_may_lack_other_versions(harness: Harness) -> None:
     for version in ("1.0.0", "2.0.0"):
         await (await harness.start("orders", version)).terminate()
@@ -311,7 +335,7 @@ async def test_retire_fails_if_queue_deletion_is_not_confirmed(
     outcome, _ = await retire_with_undeleting_broker(silent, [QUEUES[:1], *after])
     assert not outcome.retired
     assert [(reason.kind, reason.name, reason.detail) for reason in outcome.obstacles] == [
-        ("messages", QUEUES[0], detail)
+        ("messages", QUEUES[0], f"{QUEUES[0]} {detail}")
     ]
 
 
