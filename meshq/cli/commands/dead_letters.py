@@ -28,6 +28,7 @@ from meshq.cli.formatting.output import (
     OutputFormat,
     format_properties,
     progress_bar,
+    warn_if_incomplete,
     write_document,
     write_output,
 )
@@ -148,6 +149,7 @@ def _find_topic(client: MeshClient, ids: list[str], namespace: str | None) -> st
 
     request = connect.build_request("GET", "/v1/dead", id=ids, namespace=namespace)
     response = client.request(request, LIST_TIMEOUT_SECONDS)
+    warn_if_incomplete(response)
     topics: set[str] = {row["topic"] or LOST_TOPIC for row in json.loads(response.body)}
     if not topics:
         remaining_count = int(get_header(response.headers, b"meshq-remaining") or 0)
@@ -409,8 +411,7 @@ def _fetch_dead_letters(
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
             obsolete_count += int(get_header(response.headers, b"meshq-obsolete") or 0)
-            if warning := get_header(response.headers, b"meshq-incomplete"):
-                typer.echo(f"meshq: {warning.decode()}", err=True)
+            warn_if_incomplete(response)
     if obsolete_count:
         typer.echo(
             f"omitted {pluralize(obsolete_count, 'dead letter')} of jobs that have since succeeded: "

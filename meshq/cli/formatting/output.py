@@ -23,7 +23,7 @@ from meshq.cli.clients import mesh as client
 from meshq.cli.clients.connect import build_request, open_client, parse_json_body
 from meshq.cli.formatting.tables import COLUMN_GAP, Cell, Column, Table, sanitize_line
 from meshq.cli.targets import Target, describe_absent, describe_unregistered, resolve_target
-from meshq.core.http.messages import get_header
+from meshq.core.http.messages import HttpResponse, get_header
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -146,6 +146,14 @@ def show_matching(
     show(map(select_rows, bodies), build_filtered_table, output, watch)
 
 
+def warn_if_incomplete(response: HttpResponse, last_warning: bytes = b"") -> bytes:
+    """Print why a response may lack rows or counts, unless that is `last_warning`, and return the reason or b""."""
+    warning = get_header(response.headers, b"meshq-incomplete") or b""
+    if warning and warning != last_warning:
+        typer.echo(f"meshq: {warning.decode()}", err=True)
+    return warning
+
+
 def watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
     """Fetch a control API resource repeatedly, and yield each JSON response.
 
@@ -155,17 +163,14 @@ def watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, A
     A blocking query is a long poll: it sends back the revision from the previous response's `Meshq-Index` header.
     """
     blocking_query_params: dict[str, str] = {}
-    last_warning = None
+    last_warning = b""
     while True:
         request = build_request("GET", path, **query, **blocking_query_params)
         response = mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
         index = get_header(response.headers, b"meshq-index")
         if index is not None:
             blocking_query_params = {"index": index.decode(), "wait": f"{REFRESH_INTERVAL_SECONDS:g}s"}
-        warning = get_header(response.headers, b"meshq-incomplete")
-        if warning is not None and warning != last_warning:
-            typer.echo(f"meshq: {warning.decode()}", err=True)
-            last_warning = warning
+        last_warning = warn_if_incomplete(response, last_warning)
         yield parse_json_body(response)
         mesh_client.sleep(MIN_POLL_INTERVAL_SECONDS if blocking_query_params else POLL_INTERVAL_SECONDS)
 

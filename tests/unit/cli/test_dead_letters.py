@@ -306,7 +306,8 @@ async def test_call_async_enqueues_call_and_prints_its_id(harness: Harness) -> N
     assert result.code == 2
 
 
-async def test_list_of_all_topics_warns_if_the_broker_cannot_list_its_queues(harness: Harness) -> None:
+@pytest.mark.parametrize("command", ["list", "show 0123456789abcdef"])
+async def test_search_of_all_topics_warns_if_the_broker_cannot_list_its_queues(harness: Harness, command: str) -> None:
     harness.faults.outage("statistics")
 
-    assert "only the queues of registered services" in (await harness.cli("dead", "list")).err
+    assert "only the queues of registered services" in (await harness.cli("dead", *command.split())).err
