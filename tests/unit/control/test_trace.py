@@ -327,7 +327,7 @@ async def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_ent
         raise StoreUnavailableError("Redis is unavailable")
 
     def dead() -> DeadLetterManager:
-        raise UnavailableError("the broker is away")
+        raise UnavailableError("the broker is unavailable")
 
     result = await TraceCollector(
         send_request, get_snapshot, find_job, dead, queues, Journal(), ManualClock()

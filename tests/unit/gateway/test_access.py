@@ -158,7 +158,7 @@ class FlakyStore(RedisStore):
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         if self.unavailable:
-            raise StoreUnavailableError("Redis is away, says the test")
+            raise StoreUnavailableError("Redis is unavailable, says the test")
         return await super().add_usage(service, usage_seconds)
 
 

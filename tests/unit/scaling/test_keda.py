@@ -185,9 +185,9 @@ async def test_unknown_decision_returns_unavailable_with_reason(stubs: tuple[Any
         assert details.startswith("orders@7 is unknown")
         assert details.endswith("orders has major versions 1, 2")
         signals.clear()
-        signals.error = "the registry is away"
+        signals.error = "the registry is unavailable"
         for metadata, name in ((ORDERS, "orders@2"), ({"service": "orders"}, "orders")):
-            assert await rpc_error(client.is_active(metadata)) == (UNAVAILABLE, f"{name}: the registry is away")
+            assert await rpc_error(client.is_active(metadata)) == (UNAVAILABLE, f"{name}: the registry is unavailable")
 
 
 # --- streams ------------------------------------------------------------------------------------------------------------------

@@ -135,7 +135,7 @@ class UnavailableRegistry:
         """Nothing to close."""
 
     async def snapshot(self) -> Any:
-        raise RegistryUnavailableError("the registry is away")
+        raise RegistryUnavailableError("the registry is unavailable")
 
 
 Get = Callable[..., Awaitable[ApiResponse]]
@@ -309,10 +309,10 @@ async def test_registry_outage_makes_services_endpoint_return_503_but_not_queues
     async with running_control(registry=UnavailableRegistry()) as (get, _):
         response = await get("/v1/services")
         assert (response.status, response.json["code"]) == (503, "unavailable")
-        assert "the registry is away" in response.json["detail"]
+        assert "the registry is unavailable" in response.json["detail"]
         queues = await get("/v1/queues")
         assert {row["topic"] for row in queues.json} == {"orders.v2"}
-        assert b"the registry is away" in (queues.incomplete or b"")
+        assert b"the registry is unavailable" in (queues.incomplete or b"")
 
 
 async def test_services_endpoint_responds_with_json() -> None:

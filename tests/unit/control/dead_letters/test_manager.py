@@ -107,14 +107,15 @@ async def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.M
     monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
     publish_outcomes: list[Acceptance | Problem] = [
         Acceptance.CONFIRMED,
-        Problem(Code.UNAVAILABLE, "it is away"),
+        Problem(Code.UNAVAILABLE, "it is unavailable"),
     ]
 
     async with open_manager(lambda: publish_outcomes.pop(0)) as harness:
         result = await harness.manager.replay(ORDERS, ALL, None)
         assert (
             outcomes(result)
-            == [("replayed", ""), ("skipped", "it is away")] + [("skipped", "not attempted: it is away")] * 3
+            == [("replayed", ""), ("skipped", "it is unavailable")]
+            + [("skipped", "not attempted: it is unavailable")] * 3
         )
         assert len(harness.published) == 2
         assert await harness.remaining_numbers() == [1, 2, 3, 4]

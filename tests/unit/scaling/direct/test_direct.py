@@ -101,7 +101,7 @@ class DirectScalerFixture:
 
     async def _request_drain(self, service: str, instance: str) -> bool:
         if self.registry_unavailable:
-            raise RegistryUnavailableError("the registry is away")
+            raise RegistryUnavailableError("the registry is unavailable")
         assert service == "orders"
         self.drain_requests.append(strip_instance_suffix(instance))
         return True
@@ -283,7 +283,7 @@ async def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: 
         assert shop.replicas == 4, "growing needs no registry"
     (message,) = warnings(caplog)
     assert (
-        "failed to request a drain of instance orders-0-aaaaaa, so no pod is removed: the registry is away; retrying"
+        "failed to request a drain of instance orders-0-aaaaaa, so no pod is removed: the registry is unavailable; retrying"
         in message
     )
 
