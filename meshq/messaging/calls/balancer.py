@@ -28,7 +28,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side, selects_one_side
-from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, get_expected_latency
+from meshq.core.traffic.outliers import Health, get_expected_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.discovery.directory import SnapshotSource
 
@@ -53,7 +53,7 @@ UNREACHABLE_SECONDS = 0.5
 STALLED_SECONDS = 30.0
 """An instance is stalled once it has responded to none of this caller's calls for this long. Its app may hang."""
 STALLED_ABANDONED_CALLS = 5
-"""It is also stalled once clients have abandoned this many of its calls in a row, until it responds or holds no call."""
+"""It is also stalled once clients have abandoned this many of its calls in a row. It then gets one call at a time."""
 RESPONSIVE_WAIT_SECONDS = 1.0
 """Once a call has waited this long, the responsive instances have no room, and a stalled one may take it."""
 EXPIRED_LEASE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN})
@@ -130,7 +130,7 @@ class Target:
     """The number of responses that it is still streaming to this caller. They are load, but occupy no slot."""
     replied_at: float = -math.inf
     abandoned_call_count: int = 0
-    """The number of its calls whose client has disconnected since `replied_at`."""
+    """How many clients have disconnected since `replied_at`, after waiting longer than a successful call takes."""
     backoff_until: float = 0.0
     owes_response_since: float = math.inf
     """The monotonic time of the oldest message to which the instance has not responded; infinity if there is none."""
@@ -463,10 +463,10 @@ class Balancer:
         target.health.failures.record(is_bad=True, sent_at=sent_at, now=now)
         self._update_ejections(target, topic, restriction, now, is_failure=True)
 
-    def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
-        """Return whether `seconds` without a response is much longer than a successful call takes."""
+    def get_expected_latency(self, target: Target, topic: str, restriction: Restriction, now: float) -> float:
+        """Return the seconds that a successful call takes at the instance and its siblings."""
         group = {target, *self._list_allowed(topic, restriction, now)}
-        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(each.health for each in group)
+        return get_expected_latency(each.health for each in group)
 
     def _list_comparable(self, target: Target, topic: str, restriction: Restriction, now: float) -> list[Target]:
         """Return the instance and its siblings, or nothing if outlier detection does not apply to the call."""

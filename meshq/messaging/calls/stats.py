@@ -16,6 +16,7 @@ from meshq.core.http.streams import BodyStream
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.request_stats import NoReplyKey, add_sample
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR
 from meshq.core.traffic.overload import has_started_late, is_at_deadline
 from meshq.messaging.calls.backlog import Backlogs
 from meshq.messaging.calls.balancer import Balancer, Target
@@ -104,7 +105,7 @@ class CallStats:
         """Count a disconnect before the response headers, which is how a client without a deadline times out."""
         now = self._clock.monotonic()
         seconds = now - call.started_at
-        if call.holder is not None:
+        if call.holder is not None and self._exceeds_expected_latency(call, now, factor=1):
             call.holder.abandoned_call_count += 1
         # A gRPC client cancels a call at its deadline.
         has_expired = not call.is_timeout_extensible and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds)
@@ -121,7 +122,12 @@ class CallStats:
         seconds = now - call.started_at - call.waited_seconds
         if call.holder is None or seconds < call.waited_seconds:
             return False
-        return self._balancer.has_hung(call.holder, call.route.topic, call.restriction, seconds, now)
+        return self._exceeds_expected_latency(call, now, factor=HUNG_LATENCY_FACTOR)
+
+    def _exceeds_expected_latency(self, call: PendingCall, now: float, *, factor: float) -> bool:
+        assert call.holder is not None
+        expected_seconds = self._balancer.get_expected_latency(call.holder, call.route.topic, call.restriction, now)
+        return now - call.started_at - call.waited_seconds > factor * expected_seconds
 
     def record_holder_failure(self, call: PendingCall) -> None:
         """Count a missing response against the call's holder, if it has one."""

@@ -501,6 +501,24 @@ async def test_hanging_instance_is_avoided_if_clients_are_barely_more_patient_th
     assert len(hanging.app.requests) <= 8 + 6, "its share until the fifth disconnect, and then one call at a time"
 
 
+async def test_quick_cancellations_do_not_keep_calls_from_a_healthy_instance(harness: Harness) -> None:
+    await start(harness, seconds=25, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    web.call("ocr")
+    large = await start(harness, seconds=25, MESHQ_APP_CONCURRENCY="20")
+    web.call("ocr")
+    await harness.until(lambda: len(large.app.requests) == 1)
+    large.app.respond_with(200, after=0.1)
+    await web.call("ocr")
+
+    for _ in range(5):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(web.call("ocr"), timeout=0.02)
+    await asyncio.sleep(1)
+
+    assert (await web.call("ocr", headers={"Meshq-Timeout": "800ms"})).status == 200
+
+
 async def test_ejected_instance_gets_no_backlog_before_the_caller_sees_a_pause_end(harness: Harness) -> None:
     healthy = await start(harness)
     broken = await start(harness)
