@@ -1,12 +1,12 @@
 """Retires (decommissions) a major version if it is no longer used, or reports what still uses it.
 
-An instance may register, or a message may arrive, between the check and the deletion. The registry checks again for
-instances, and the broker for messages. A queue that has one is kept, and remains visible under its service.
+An instance may register, or a message may arrive, between the check and the deletion. The broker checks again for
+messages, and then the registry for instances. In that order, a version that still has a message stays registered.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from meshq.control.cleanup.retire_obstacles import (
@@ -146,28 +146,19 @@ class VersionRetirer:
         is_overridden = force and all(obstacle.forcible for obstacle in preview.obstacles)
         if preview.obstacles and not is_overridden:
             return preview
-        was_removed = await self.registry_cache.registry.retire(version.service, version.major)
-        if not was_removed:
-            new_obstacle = Obstacle("instances", version.topic, "an instance has registered meanwhile")
-            return Retirement(
-                version, retired=False, obstacles=[*preview.obstacles, new_obstacle], queues=preview.queues
-            )
+        undeleted_queues = await self.delete_queues(preview.queues)
+        new_obstacles = [Obstacle("messages", name, f"{name} {reason}") for name, reason in undeleted_queues.items()]
+        registry = self.registry_cache.registry
+        if not new_obstacles and not await registry.retire(version.service, version.major):
+            new_obstacles.append(Obstacle("instances", version.topic, "an instance has registered meanwhile"))
+        if new_obstacles:
+            return replace(preview, obstacles=[*preview.obstacles, *new_obstacles])
         await self._end_pauses(version)
-        deletion_obstacles = [
-            Obstacle("messages", name, f"{name} {reason}")
-            for name, reason in (await self.delete_queues(preview.queues)).items()
-        ]
         # Without subscriptions to report, `sync_subscriptions` only reads.
-        for subscription in await self.registry_cache.registry.subscriptions.sync_subscriptions(version.service):
-            if subscription.major == version.major and not deletion_obstacles:
-                await self.registry_cache.registry.subscriptions.remove_subscription(version.service, subscription)
-        return Retirement(
-            version,
-            retired=not deletion_obstacles,
-            obstacles=[*preview.obstacles, *deletion_obstacles],
-            queues=preview.queues,
-            warning=preview.warning,
-        )
+        for subscription in await registry.subscriptions.sync_subscriptions(version.service):
+            if subscription.major == version.major:
+                await registry.subscriptions.remove_subscription(version.service, subscription)
+        return replace(preview, retired=True)
 
     async def require_queue_list(self) -> Sequence[QueueStats]:
         all_queues = await self.list_queues()

@@ -241,7 +241,7 @@ async def test_retire_warns_about_delayed_messages(harness: Harness) -> None:
     assert "1 message in the mesh is delayed or awaiting a retry" in result.err
 
 
-async def test_job_that_retire_has_not_counted_stays_visible_and_runs(
+async def test_version_stays_registered_if_a_queue_has_only_appeared_empty(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RabbitMQ reports a quorum queue as empty between the crash of its leader and the next election."""
@@ -258,10 +258,8 @@ async def test_job_that_retire_has_not_counted_stays_visible_and_runs(
         response = await harness.control("POST /v1/retire/orders@1", json={"idleFor": "0s"})
 
     assert f"{QUEUES[1]} was not deleted" in response.json()["detail"]
-    rows = (await harness.control("GET /v1/queues?service=orders")).json()
-    assert [row["ready"] for row in rows if row["topic"] == OLD] == [1]
-    restarted = await harness.start("orders")
-    await harness.until(lambda: len(restarted.app.requests) == 1)
+    assert (await harness.control("POST /v1/purge/orders@1")).json()["messages"] == 1
+    assert (await harness.control("POST /v1/retire/orders@1", json={"idleFor": "0s"})).json()["retired"]
 
 
 async def test_retire_fails_while_the_registry_may_lack_other_versions(harness: Harness) -> None:
