@@ -91,7 +91,7 @@ class RegistrySubscriptions(Protocol):
         """Withdraw an instance's report of a subscription. Of several concurrent calls, the last sees all withdrawn.
 
         Returns:
-            Whether another registered instance has reported it within `ORPHANED_AFTER_MS`.
+            Whether another instance has reported it within `ORPHANED_AFTER_MS`, or before its lease expired.
         """
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:

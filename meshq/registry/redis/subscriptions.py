@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import msgpack
 
+from meshq.core.registry.instances import DOWN_RETENTION_MS
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, SubscriptionRecord
 from meshq.registry.redis import records
 from meshq.registry.redis.change_log import ChangeLog
@@ -54,7 +55,8 @@ class RedisSubscriptions:
 
     async def withdraw_subscription(self, service: str, record: SubscriptionRecord, *, instance: str) -> bool:
         keys = self._keys.subscriber_keys(service)
-        return bool(await self._script_runner.run("service/withdraw_subscription", keys, (instance, record.record_key)))
+        args = (instance, record.record_key, ORPHANED_AFTER_MS)
+        return bool(await self._script_runner.run("service/withdraw_subscription", keys, args))
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         reply = await self._update_subscriptions(service, removed_key=record.record_key)
@@ -64,7 +66,7 @@ class RedisSubscriptions:
         self, service: str, *, removed_key: str = "", instance: str = "", reported: Sequence[str] = ()
     ) -> _SubscriptionsReply:
         keys = self._keys.subscriber_keys(service)
-        args = (removed_key, instance, ORPHANED_AFTER_MS, *reported)
+        args = (removed_key, instance, DOWN_RETENTION_MS, *reported)
         reply = _SubscriptionsReply._make(await self._script_runner.run("service/subscriptions", keys, args))
         if reply.has_unlogged_change:
             await self._change_log.log_service_data_change("subscriptions", service, reply.now_ms)

@@ -308,8 +308,11 @@ class SubscriptionManager:
         shares_queues = active.subscription.mode is not SubscriptionMode.BROADCAST
         if shares_queues and await self.may_be_declared_by_sibling(active.record):
             active.forget(self.service_record)
-        else:
-            await active.undeclare(lambda: self.service_record)
+            return
+        await active.undeclare(lambda: self.service_record)
+        if shares_queues and await self.may_be_declared_by_sibling(active.record):  # it has subscribed meanwhile
+            await self._declare_again(active.topology)
+            active.forget(self.service_record)
 
     async def _sync_with_registry(self, *own_records: SubscriptionRecord) -> None:
         """Report subscriptions to the registry, then wait until the snapshot includes other versions' subscriptions.

@@ -90,7 +90,6 @@ class OrphanCleaner:
         the app.
         """
         if await self.subscription_manager.may_be_declared_by_sibling(record):
-            await self.subscription_manager.restore_orphan(record.subscription)  # in case that began during the removal
             return
         own_queues, _ = self._split_own_and_shared_queues(record)
         if not await self._may_have_queues(own_queues):

@@ -122,6 +122,17 @@ async def test_subscription_ends_only_when_the_last_instance_removes_it(harness:
     assert (await last.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
 
 
+async def test_subscription_is_kept_for_a_sibling_that_is_cut_off_from_redis(harness: Harness) -> None:
+    leaving, staying = [await start_subscriber(harness, subscription()) for _ in range(2)]
+
+    with harness.faults.outage("registry", staying):
+        await asyncio.sleep(300)
+        assert (await leaving.api(f"DELETE {URL}")).status == 204
+        await publish_numbers(leaving, [1])
+
+    assert await wait_for_numbers(harness, 1, staying) == [1]
+
+
 @all_brokers
 async def test_subscription_ends_if_all_instances_delete_it_at_once(harness: Harness) -> None:
     pods = [await start_subscriber(harness, subscription()) for _ in range(2)]

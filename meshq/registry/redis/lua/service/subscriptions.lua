@@ -1,6 +1,6 @@
 -- Records, removes and lists the subscriptions of a service.
 -- KEYS: see common.lua; KEYS[10] is the hash `subscriptions`, and KEYS[11] the sorted set `subscribers`.
--- ARGV: the field of a record to remove, or ''; the ID of the reporting instance, or ''; how long its report counts;
+-- ARGV: the field of a record to remove, or ''; the ID of the reporting instance, or ''; how long its report is kept;
 --   then the field and JSON of each subscription that it has now.
 -- Returns: {now, whether the record was removed, all fields and values of the hash, whether the change must be logged}.
 local removed_field = ARGV[1]
@@ -21,11 +21,12 @@ for i = 4, #ARGV, 2 do
     mark_unlogged('')
   end
   if id ~= '' then
-    redis.call('ZADD', SUBSCRIBERS, format_int(NOW + report_ttl_ms), id .. ' ' .. ARGV[i])
+    redis.call('ZADD', SUBSCRIBERS, format_int(NOW), id .. ' ' .. ARGV[i])
   end
 end
 if id ~= '' then
-  for _, member in ipairs(redis.call('ZRANGEBYSCORE', SUBSCRIBERS, '-inf', format_int(NOW), 'LIMIT', 0, MAX_ENTRIES)) do
+  local cutoff = format_int(NOW - report_ttl_ms)
+  for _, member in ipairs(redis.call('ZRANGEBYSCORE', SUBSCRIBERS, '-inf', cutoff, 'LIMIT', 0, MAX_ENTRIES)) do
     redis.call('ZREM', SUBSCRIBERS, member)
   end
   redis.call('PEXPIRE', SUBSCRIBERS, report_ttl_ms)
