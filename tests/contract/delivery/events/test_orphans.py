@@ -256,8 +256,14 @@ async def test_subscription_that_was_unbound_while_its_instance_lacked_redis_is_
 
 
 async def begin_slow_deletion(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> Pod:
-    """Return an instance that has begun to delete the orphan `settled`. That takes 0.5 s, as on RabbitMQ."""
+    """Return an instance that has begun to delete the orphan `settled`."""
     shop = await rename_subscription(harness)
+    await slow_down_deletions(shop, monkeypatch).wait()
+    return shop
+
+
+def slow_down_deletions(shop: Pod, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Make each deletion take 0.5 s, as on RabbitMQ, and return an event that is set when one begins."""
     has_begun = asyncio.Event()
     undeclare = shop.broker.undeclare
 
@@ -267,8 +273,7 @@ async def begin_slow_deletion(harness: Harness, monkeypatch: pytest.MonkeyPatch)
         await undeclare(parts)
 
     monkeypatch.setattr(shop.broker, "undeclare", undeclare_slowly)
-    await has_begun.wait()
-    return shop
+    return has_begun
 
 
 @pytest.mark.parametrize("version", ["1.0.0", "2.0.0"])
@@ -284,6 +289,37 @@ async def test_subscription_that_is_declared_during_its_deletion_is_restored(
     await publish_numbers(shop, [1])
 
     assert await harness.depth(QUEUE) == (1, 0)
+
+
+async def test_subscription_is_restored_if_redis_fails_during_its_deletion(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = await start_subscriber(harness)
+    await pause(other)
+    shop = await begin_slow_deletion(harness, monkeypatch)
+
+    with harness.faults.outage("registry", shop):
+        assert (await other.api(f"PUT {URL}", json=subscription())).status == 201
+        await asyncio.sleep(1)
+    await publish_numbers(shop, [1])
+
+    assert await harness.depth(QUEUE) == (1, 0)
+
+
+async def test_subscription_that_is_declared_while_its_last_instance_deletes_it_is_restored(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = await start_subscriber(harness, subscription())
+    other = await start_subscriber(harness)
+    has_begun = slow_down_deletions(shop, monkeypatch)
+    deletion = harness.spawn(shop.api(f"DELETE {URL}"))
+    await has_begun.wait()
+
+    assert (await other.api(f"PUT {URL}", json=subscription())).status == 201
+    await deletion
+    await publish_numbers(shop, [1])
+
+    await wait_for_requests(harness, 1, other)
 
 
 async def test_deletion_that_a_shutdown_interrupts_is_finished_by_the_next_instance(
