@@ -1,5 +1,6 @@
 """The job history in a real Redis that is short of memory."""
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
@@ -29,6 +30,9 @@ def stores(fault_redis: RedisServer) -> Iterator[RedisStoreBackend]:
 
 async def fill_to(stores: RedisStoreBackend, fraction: float) -> None:
     async with stores.redis() as client:
+        # Loading the scripts leaves a query buffer of 1 MB, which Redis would free in the middle of the test.
+        while any(int(each["qbuf-free"]) > 2**16 for each in await client.client_list()):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         await client.config_set("maxmemory", int((await client.info("memory"))["used_memory"] / fraction))
 
 
