@@ -237,6 +237,24 @@ async def test_next_instance_finds_the_jobs_of_a_limit_that_was_removed(harness:
     assert len(new.app.requests) == 2
 
 
+async def test_next_instance_wakes_no_jobs_before_it_has_read_the_registry(harness: Harness) -> None:
+    shop, old = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 30, "a")
+    await asyncio.sleep(3)
+    await old.terminate()
+
+    with harness.faults.outage("registry"):
+        new = harness.create("ocr", app=True, MESHQ_APP_CONCURRENCY="1")
+        new.app.respond_with(200, after=1)
+        await new.app.start()
+        await new.start()
+        await asyncio.sleep(3)
+        held = await harness.depth(topology.held_queue("ocr"))
+    assert held.in_flight > 20
+
+    await harness.until(lambda: len(list_requests(old, new)) == 30)
+
+
 async def test_held_jobs_run_once_through_a_broker_outage_and_the_loss_of_redis(harness: Harness) -> None:
     shop, *workers = await start(harness, {"rate": "6/m"}, count=2)
     job_ids = await send(shop, 6)
