@@ -133,6 +133,20 @@ async def test_subscription_is_kept_for_a_sibling_that_is_cut_off_from_redis(har
     assert await wait_for_numbers(harness, 1, staying) == [1]
 
 
+async def test_instance_without_redis_keeps_the_subscription_of_a_stopped_major_version(harness: Harness) -> None:
+    publisher = await harness.start_client("payments")
+    await (await start_subscriber(harness, subscription())).terminate()
+    leaving = harness.create("shop", "2.0.0")
+
+    with harness.faults.outage("registry", leaving):
+        await leaving.start()
+        await leaving.api(f"PUT {URL}", json=subscription())
+        assert (await leaving.api(f"DELETE {URL}")).status == 204
+        await publish_numbers(publisher, [1])
+
+    assert await wait_for_numbers(harness, 1, await start_subscriber(harness, subscription())) == [1]
+
+
 @all_brokers
 async def test_subscription_ends_if_all_instances_delete_it_at_once(harness: Harness) -> None:
     pods = [await start_subscriber(harness, subscription()) for _ in range(2)]
