@@ -80,6 +80,7 @@ class RegistryWatcher:
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
+        self.first_read_succeeded = asyncio.Event()
         self.on_data_loss: Callable[[Snapshot], None] = noop
         """Receives the snapshot that has revealed a data loss, as the registry returned it."""
         self._watch = registry.open_watch()
@@ -213,6 +214,7 @@ class RegistryWatcher:
             snapshot = await self._watch.snapshot(scope)
         self._on_snapshot(snapshot)
         self.first_read_attempted.set()
+        self.first_read_succeeded.set()
         if is_resync:
             self._resync_at = now + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2)
 

@@ -150,10 +150,8 @@ class JobDispatcher:
             for job in self.lanes.list_jobs():
                 if job.queue in unserved_queues and job.held_at <= held_before:
                     self._queue.move(job, Move(job.queue))
-        # A reservation for a version without instances would keep the permit from the other versions. Until the registry
-        # lists a ready instance, no queue has a window either, so every job would be woken at once and lose its turn.
-        closed_queues = unserved_queues if self._context.policy.has_ready_instance else set(self.lanes.list_queues())
-        self._turns.start_pass(self._clock.monotonic(), freed, closed_queues)
+        # A reservation for a version without instances would keep the permit from the other versions.
+        self._turns.start_pass(self._clock.monotonic(), freed, unserved_queues)
 
     async def _give_turns(self) -> bool:
         """Give a turn to each lane that is not blocked. Return whether there was such a lane.

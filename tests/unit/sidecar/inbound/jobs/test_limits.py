@@ -237,22 +237,22 @@ async def test_next_instance_finds_the_jobs_of_a_limit_that_was_removed(harness:
     assert len(new.app.requests) == 2
 
 
-async def test_next_instance_wakes_no_jobs_before_it_has_read_the_registry(harness: Harness) -> None:
+async def test_instance_that_has_never_read_the_registry_leaves_the_held_jobs_to_a_sibling(harness: Harness) -> None:
     shop, old = await start(harness, {"label": "tenant"}, after=1, MESHQ_APP_CONCURRENCY="1")
     await send(shop, 30, "a")
     await asyncio.sleep(3)
     await old.terminate()
+    new = harness.create("ocr", app=True, MESHQ_APP_CONCURRENCY="1")
+    new.app.respond_with(200, after=1)
+    harness.faults.outage("registry", new)
+    await new.app.start()
+    await new.start()
+    await asyncio.sleep(3)
+    assert sum(await harness.depth(topology.held_queue("ocr"))) > 20
 
-    with harness.faults.outage("registry"):
-        new = harness.create("ocr", app=True, MESHQ_APP_CONCURRENCY="1")
-        new.app.respond_with(200, after=1)
-        await new.app.start()
-        await new.start()
-        await asyncio.sleep(3)
-        held = await harness.depth(topology.held_queue("ocr"))
-    assert held.in_flight > 20
-
-    await harness.until(lambda: len(list_requests(old, new)) == 30)
+    sibling = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
+    sibling.app.respond_with(200, after=1)
+    await harness.until(lambda: len(list_requests(old, new, sibling)) == 30)
 
 
 async def test_held_jobs_run_once_through_a_broker_outage_and_the_loss_of_redis(harness: Harness) -> None:
