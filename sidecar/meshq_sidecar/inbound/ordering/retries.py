@@ -26,7 +26,7 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
 from meshq.core.registry.codec import Count, decode_record, encode_record
 from meshq.interfaces import StoreUnavailableError
-from meshq.runtime.tasks import wait_for_event
+from meshq.runtime.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.layers.purge import wait_for_backoff
@@ -112,15 +112,24 @@ class OrderedRetries:
             # The connection was refused. A requeue could change the order, so retry until a health check fails.
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
         if has_reached_app and isinstance(attempt.decision, RetryAfterDelay):
-            # The message is still active, so it cannot be handed over before this is written.
-            retry = attempt.decision
-            await self._save(_get_name(message), _RetryRecord.from_request(retry.request), retry.delay_seconds)
+            attempt.decision = await self._record_retry(message, attempt.decision)
         elif isinstance(attempt.decision, Completion) and _awaits_redelivery(message):
             record = replace(_RetryRecord.from_request(message.request), has_succeeded=True)
             self._save(_get_name(message), record, delay_seconds=0)
         elif self._may_have_retry_record(message) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
             self._forget(message)
         return attempt
+
+    async def _record_retry(self, message: Message, retry: RetryAfterDelay) -> RetryAfterDelay:
+        """Store a retry while its message is still active, and so cannot be handed over. Return the remaining backoff."""
+        started_at = self._context.clock.monotonic()
+        if await self._save(_get_name(message), _RetryRecord.from_request(retry.request), retry.delay_seconds):
+            return retry
+        # The next consumer may not notice a brief outage, and would then repeat the attempt without a backoff.
+        timeout_seconds = min(retry.delay_seconds, EVENT_LEASE_SECONDS)
+        await run_with_timeout(self._context.retry_records.wait_until_written(), timeout_seconds)
+        waited_seconds = int(self._context.clock.monotonic() - started_at)
+        return retry._replace(delay_seconds=max(0, retry.delay_seconds - waited_seconds))
 
     async def _wait_for_record(self, message: Message) -> Message | None:
         """Return the message's next attempt once it is due, or None if it has succeeded at another instance.
@@ -181,7 +190,7 @@ class OrderedRetries:
                 return max(record, local, key=lambda each: each.due_ms)
         return self._local_records.get(name)
 
-    def _save(self, name: str, record: _RetryRecord, delay_seconds: int) -> asyncio.Task[None]:
+    def _save(self, name: str, record: _RetryRecord, delay_seconds: int) -> asyncio.Task[bool]:
         record = replace(record, due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000)
         self._local_records[name] = record
         if len(self._local_records) > MAX_LOCAL_RETRY_RECORDS:
@@ -194,7 +203,7 @@ class OrderedRetries:
         # Empty it at once, because an external client's next message may be identical, and would inherit it.
         self._write(name, content=b"", ttl_seconds=1)
 
-    def _write(self, name: str, content: bytes, ttl_seconds: float) -> asyncio.Task[None]:
+    def _write(self, name: str, content: bytes, ttl_seconds: float) -> asyncio.Task[bool]:
         record = RetryRecordWrite(name=name, content=content, ttl_seconds=ttl_seconds)
         return self._context.tasks.start(self._context.retry_records.write(record), "store a retry record")
 

@@ -32,13 +32,15 @@ class RetryRecordWriter:
     async def close(self) -> None:
         await self._flush_loop.close()
 
-    async def write(self, record: RetryRecordWrite) -> None:
-        """Try once, and continue in the background if the store is unavailable."""
+    async def write(self, record: RetryRecordWrite) -> bool:
+        """Try once, and return whether that has succeeded. If not, keep trying in the background."""
         self._unwritten[record.name] = record
-        if not await self._try_write(record.name):
+        is_written = await self._try_write(record.name)
+        if not is_written:
             if len(self._unwritten) > MAX_UNWRITTEN_RETRY_RECORDS:
                 del self._unwritten[next(iter(self._unwritten))]
             self._flush_loop.wake()
+        return is_written
 
     async def _flush(self) -> bool:
         return all(await asyncio.gather(*[self._try_write(name) for name in self._unwritten]))

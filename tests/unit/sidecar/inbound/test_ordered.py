@@ -470,3 +470,20 @@ async def test_event_waits_while_its_partition_is_handed_to_another_major_versio
 
     second = await new.app.next_request()
     assert (second.body, second.attempt) == (b"second", 1)
+
+
+async def test_event_is_not_handed_over_before_redis_has_its_retry(harness: Harness) -> None:
+    subscription = '[{"name": "paid", "event": "paid@1", "path": "/paid", "mode": "ordered"}]'
+    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="3:20s")
+    with harness.faults.outage("store", holder):
+        await checkout.publish("paid@1", headers={"Meshq-Key": "a"})
+        first = await holder.app.next_request()
+        first.respond(500)
+        successor = await start_orders(harness, MESHQ_SUBSCRIBE=subscription)
+        await pause(holder)
+        await asyncio.sleep(2)
+
+    second = await successor.app.next_request()
+
+    assert second.attempt == 2
+    assert second.received_at - first.received_at >= 20
