@@ -61,9 +61,12 @@ async def wait_for_backoff(context: InboundContext, message: Message, seconds: f
         await asyncio.sleep(seconds)
         return
     remaining_seconds = seconds
-    while remaining_seconds > 0 and not _is_purged(context, message):
+    while remaining_seconds > 0:
+        # Sleep first. A purged message that waits for Redis comes back here, and would otherwise spin.
         await asyncio.sleep(min(remaining_seconds, PURGE_CHECK_SECONDS))
         remaining_seconds -= PURGE_CHECK_SECONDS
+        if _is_purged(context, message):
+            return
 
 
 def _is_purged(context: InboundContext, message: Message) -> bool:

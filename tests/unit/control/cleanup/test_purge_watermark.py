@@ -171,6 +171,21 @@ async def test_purge_frees_the_key_of_an_ordered_event_during_its_backoff(harnes
     assert [request.body for request in orders.app.requests] == [b"purged", b"later"]
 
 
+async def test_purged_ordered_event_does_not_spin_while_it_waits_for_redis(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="a:paid@1=/a:ordered")
+    orders.app.respond_with(200)
+
+    with harness.faults.outage("store", orders):
+        await orders.publish("paid@1", headers={"Meshq-Key": "k", "Idempotency-Key": "i"}, body=b"purged")
+        await asyncio.sleep(5)
+        await harness.control("POST /v1/purge/orders")
+        await asyncio.sleep(10)
+    await orders.publish("paid@1", headers={"Meshq-Key": "k"}, body=b"later")
+
+    await harness.until(lambda: orders.app.requests)
+    assert [request.body for request in orders.app.requests] == [b"later"]
+
+
 async def test_purging_a_duplicate_submission_lets_the_running_job_finish(harness: Harness) -> None:
     ocr = await harness.start("ocr")
     shop = await harness.start_client("shop")
