@@ -55,18 +55,18 @@ def _has_started_before(record: JobRecord | None, message: Message, cutoff_ms: i
     return is_same_major and 0 < record.started_ms < cutoff_ms
 
 
-async def wait_for_backoff(context: InboundContext, message: Message, seconds: float) -> None:
-    """Sleep for an ordered message's backoff, or until a purge covers the message, which then must not block its key."""
+async def wait_for_backoff(context: InboundContext, message: Message, seconds: float) -> bool:
+    """Sleep for an ordered message's backoff. Return False as soon as a purge covers it, so that it frees its key."""
     if message.source.holds_jobs and message.reply_to:  # a purge interrupts a job by cancelling its record
         await asyncio.sleep(seconds)
-        return
+        return True
     remaining_seconds = seconds
-    while remaining_seconds > 0:
-        # Sleep first. A purged message that waits for Redis comes back here, and would otherwise spin.
+    while not _is_purged(context, message):
+        if remaining_seconds <= 0:
+            return True
         await asyncio.sleep(min(remaining_seconds, PURGE_CHECK_SECONDS))
         remaining_seconds -= PURGE_CHECK_SECONDS
-        if _is_purged(context, message):
-            return
+    return False
 
 
 def _is_purged(context: InboundContext, message: Message) -> bool:

@@ -80,8 +80,11 @@ class OrderedRetries:
 
     async def resume(self, inner: Serve, message: Message) -> Attempt:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
-        if message.backoff_seconds:
-            await wait_for_backoff(self._context, message, message.backoff_seconds)
+        if message.backoff_seconds and not await wait_for_backoff(self._context, message, message.backoff_seconds):
+            # It is dropped here, because it would not reach `drop_purged` while it waits for Redis.
+            self._context.metrics.count("purged")
+            self._forget(message)
+            return Attempt(message.request, DropRequest())
         is_from_other_major = message.request.durable_options.hops > 0 and not message.handle.was_active
         if message.handle.may_have_retry_record or is_from_other_major:
             # A job's record shows whether its holder may still run it. An event relies on a current retry record.

@@ -171,7 +171,7 @@ async def test_purge_frees_the_key_of_an_ordered_event_during_its_backoff(harnes
     assert [request.body for request in orders.app.requests] == [b"purged", b"later"]
 
 
-async def test_purged_ordered_event_does_not_spin_while_it_waits_for_redis(harness: Harness) -> None:
+async def test_purge_drops_an_ordered_event_that_waits_for_redis(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="a:paid@1=/a:ordered")
     orders.app.respond_with(200)
 
