@@ -213,16 +213,15 @@ class SubscriptionManager:
             return active.record
 
     async def may_be_declared_by_sibling(self, record: SubscriptionRecord) -> bool:
-        """Withdraw this instance's report of a subscription, and return whether another instance may have it.
-
-        Other major versions count only if the registry is unavailable, because the snapshot may then omit them.
-        """
+        """Withdraw this instance's report of a subscription, and return whether another of its version may have it."""
         try:
             return await self.registry.subscriptions.withdraw_subscription(
                 self.service, record, instance=self.identity.instance
             )
         except RegistryUnavailableError:  # if none has it, it becomes an orphan
-            return True
+            if self.service not in self.snapshot_source.snapshot.services:
+                return True  # nothing is known about other instances, or about major versions without instances
+            return any(each.id != self.identity.instance for each in self.service_record.get_instances(self.major))
 
     async def consume_orphan(self, subscription: Subscription) -> None:
         """Unbind an orphaned subscription, and deliver the events that remain in its queues to the app."""

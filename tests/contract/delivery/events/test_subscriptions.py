@@ -133,7 +133,7 @@ async def test_subscription_is_kept_for_a_sibling_that_is_cut_off_from_redis(har
     assert await wait_for_numbers(harness, 1, staying) == [1]
 
 
-async def test_instance_without_redis_keeps_the_subscription_of_a_stopped_major_version(harness: Harness) -> None:
+async def test_instance_that_never_had_redis_keeps_the_subscription_of_a_stopped_version(harness: Harness) -> None:
     publisher = await harness.start_client("payments")
     await (await start_subscriber(harness, subscription())).terminate()
     leaving = harness.create("shop", "2.0.0")
@@ -145,6 +145,18 @@ async def test_instance_without_redis_keeps_the_subscription_of_a_stopped_major_
         await publish_numbers(publisher, [1])
 
     assert await wait_for_numbers(harness, 1, await start_subscriber(harness, subscription())) == [1]
+
+
+async def test_events_of_a_subscription_that_was_replaced_without_redis_are_delivered(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    await shop.api("POST /v1/self/pause")
+    await publish_numbers(shop, [1])
+
+    with harness.faults.outage("registry", shop):
+        assert (await shop.api(f"PUT {URL}", json=subscription(event="a.b"))).status == 200
+    await shop.api("POST /v1/self/resume")
+
+    assert await wait_for_numbers(harness, 1, shop) == [1]
 
 
 @all_brokers
