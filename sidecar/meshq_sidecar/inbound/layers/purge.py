@@ -56,7 +56,7 @@ def _has_started_before(record: JobRecord | None, message: Message, cutoff_ms: i
 
 
 async def wait_for_backoff(context: InboundContext, message: Message, seconds: float) -> bool:
-    """Sleep for an ordered message's backoff. Return False as soon as a purge covers it, so that it frees its key."""
+    """Sleep for an ordered message's backoff. Return False as soon as a purge covers the message."""
     if message.source.holds_jobs and message.reply_to:  # a purge interrupts a job by cancelling its record
         await asyncio.sleep(seconds)
         return True

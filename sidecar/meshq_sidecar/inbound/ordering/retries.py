@@ -83,7 +83,8 @@ class OrderedRetries:
         if message.backoff_seconds and not await wait_for_backoff(self._context, message, message.backoff_seconds):
             # It is dropped here, because it would not reach `drop_purged` while it waits for Redis.
             self._context.metrics.count("purged")
-            self._forget(message)
+            if self._may_have_retry_record(message):
+                self._forget(message)
             return Attempt(message.request, DropRequest())
         is_from_other_major = message.request.durable_options.hops > 0 and not message.handle.was_active
         if message.handle.may_have_retry_record or is_from_other_major:
@@ -124,7 +125,10 @@ class OrderedRetries:
         return attempt
 
     async def _record_retry(self, message: Message, retry: RetryAfterDelay) -> RetryAfterDelay:
-        """Store a retry while its message is still active, and so cannot be handed over. Return the remaining backoff."""
+        """Store a retry, and return it with the remaining backoff.
+
+        If the write fails, wait for it for at most one lease. The message stays active, and so cannot be handed over.
+        """
         started_at = self._context.clock.monotonic()
         if await self._save(_get_name(message), _RetryRecord.from_request(retry.request), retry.delay_seconds):
             return retry
