@@ -1,11 +1,12 @@
 # Development commands. `make` lists them, and each target sets up what it needs.
 
-PYTHON ?= python3
+# The version in .python-version, if it is installed. ONNX Runtime (examples/search) has no build for a later one yet.
+PYTHON ?= $(firstword $(shell command -v python$$(cat .python-version)) python3)
 # Extra arguments for pytest or a benchmark: make test ARGS="-k delay"
 ARGS ?=
 # Time limit of the demo: make demo FOR=20s. Scenes that do not fit are skipped.
 FOR ?=
-# Base image of the container images: make image BASE_IMAGE=python:3.13-slim
+# Base image of the container images: make image BASE_IMAGE=python:3.15-slim
 BASE_IMAGE ?= $(shell cat sidecar/base.lock)
 # Extra options for `docker build`: make image BUILD="--network host"
 BUILD ?=
@@ -108,7 +109,7 @@ $(addprefix test-all-,$(test-suites)): need-all-test-tools
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
 
-test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp .venv/gevent build/tools/oasdiff build/migration/celery
+test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff build/migration/celery
 	@$(call run-suite,$(call workers,3) --one-rabbitmq)
 
 test-all-apps: try-llama
@@ -128,12 +129,8 @@ test-all-broker-faults:
 	$(call run-suite,tests/fault/chaos/test_chaos.py) || status=1; \
 	exit $$status
 
-# Peer connections need a newer Python than meshq's oldest, so these targets use the image's version.
-test-all-peers soak-chaos: pytest := build/bench/bin/python -m pytest
-test-all-peers soak-chaos: build/bench/.installed
-
 test-all-peers:
-	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault tests/unit/sidecar/peer_to_peer/test_peer_connections.py)
+	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault)
 
 # Do not run this beside the docker part: starting or stopping a container changes the machine's addresses, and Chromium
 # then drops its requests, even to localhost (ERR_NETWORK_CHANGED).
@@ -219,9 +216,9 @@ docs: $(check-packages) generate  ## Do the same, and build the documentation si
 docs-serve: docs
 	@$(bin)/zensical serve $(ARGS)
 
-# One lock file serves every platform and Python 3.11 or later. It keeps extras, which pip requires with hashes, and omits
+# One lock file serves every platform and Python 3.14 or later. It keeps extras, which pip requires with hashes, and omits
 # the index URL, so that pip uses the one configured locally.
-compile = UV_CUSTOM_COMPILE_COMMAND="make lock" $(uv) pip compile --quiet --universal --python-version 3.11 \
+compile = UV_CUSTOM_COMPILE_COMMAND="make lock" $(uv) pip compile --quiet --universal --python-version 3.14 \
 	--no-strip-extras --generate-hashes --no-emit-index-url --no-emit-find-links
 
 lock: .venv/.locked  ## Update the dependency lock files
@@ -229,9 +226,7 @@ lock: .venv/.locked  ## Update the dependency lock files
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra servers pyproject.toml -o sidecar/meshq.lock
 	@$(compile) --upgrade --constraint requirements.lock examples/search/requirements.in -o examples/search/requirements.lock
-	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
-	@$(compile) --upgrade --group gevent -o tests/support/gevent.lock
 	@$(compile) --upgrade --group llm -o tests/support/llm.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
 	@$(compile) --upgrade --group peers -o benchmarks/peers.lock

@@ -54,7 +54,7 @@ class System(Protocol):
     """A job system with an empty queue and no running workers."""
 
     def start_workers(self) -> None: ...
-    def start_submission(self, count: int, due_at: float) -> "subprocess.Popen[str]": ...
+    def start_submission(self, count: int, due_at: float) -> subprocess.Popen[str]: ...
 
 
 class MeshSystem:
@@ -79,7 +79,7 @@ class MeshSystem:
     def start_workers(self) -> None:
         self._monitor.pids["workers"] = self._workers.enter_context(mesh.start_ready_sidecar(self._settings)).pid
 
-    def start_submission(self, count: int, due_at: float) -> "subprocess.Popen[str]":
+    def start_submission(self, count: int, due_at: float) -> subprocess.Popen[str]:
         arguments = [self._monitor.accepted.path, str(self._sender.port), f"--service={self._service}"]
         arguments += [f"--count={count}", f"--due-at={due_at}"]
         if self._has_tenants:
@@ -119,7 +119,7 @@ class FrameworkSystem:
         assert process.stdout is not None
         self._monitor.pids["workers"] = int(process.stdout.readline())
 
-    def start_submission(self, count: int, due_at: float) -> "subprocess.Popen[str]":
+    def start_submission(self, count: int, due_at: float) -> subprocess.Popen[str]:
         command = (*self._command, "submit", self._monitor.accepted.path, str(count), str(due_at))
         process = self._stack.enter_context(Host.start_process(command))
         self._monitor.pids["sender"] = process.pid

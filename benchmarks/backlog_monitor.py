@@ -191,7 +191,7 @@ class Monitor:
             self.redis.info("memory")["used_memory"] / 2**20,
             *(_read_private_mib(self.pids[role]) if role in self.pids else 0 for role in ("sender", "workers")),
         ]
-        self._peak_mib = list(map(max, mib, self._peak_mib))
+        self._peak_mib = list(map(max, mib, self._peak_mib, strict=True))
         return mib
 
     def _print_row(self, phase: str, latencies: Sequence[float]) -> None:

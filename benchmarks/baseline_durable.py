@@ -37,7 +37,7 @@ class ConfirmingPublisher:
         self._oldest_unconfirmed = 1
         """All delivery tags below this one are confirmed."""
 
-    async def open(self) -> "ConfirmingPublisher":
+    async def open(self) -> ConfirmingPublisher:
         self._channel.add_on_return_callback(partial(_abort, "was returned as unroutable"))
         self._channel.add_on_close_callback(lambda channel, reason: _abort("failed because the channel closed", reason))
         await await_callback(self._channel.confirm_delivery, "callback", self._on_confirm)

@@ -53,7 +53,7 @@ LEASE_MS = 60_000
 @dataclass
 class Service:
     name: str
-    callees: list["Service"] = field(default_factory=list)
+    callees: list[Service] = field(default_factory=list)
     series: dict[SeriesKey, RequestStats] = field(default_factory=dict)
 
     @property

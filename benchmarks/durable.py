@@ -82,7 +82,7 @@ def _build_case(label: str, measure: Callable[[BenchEnvironment, Mapping[str, st
 
 
 @contextmanager
-def _open_channel(url: str) -> Iterator["pika.adapters.blocking_connection.BlockingChannel"]:
+def _open_channel(url: str) -> Iterator[pika.adapters.blocking_connection.BlockingChannel]:
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         yield connection.channel()
 
@@ -154,7 +154,7 @@ def _await_results(bench: BenchEnvironment, settings: Mapping[str, str]) -> Samp
 # --- draining ---------------------------------------------------------------------------------------------------------
 
 
-def _is_empty(channel: "pika.adapters.blocking_connection.BlockingChannel", queue: str) -> bool:
+def _is_empty(channel: pika.adapters.blocking_connection.BlockingChannel, queue: str) -> bool:
     return bool(channel.queue_declare(queue, passive=True).method.message_count == 0)
 
 

@@ -33,7 +33,7 @@ class Http1Caller(asyncio.Protocol):
         self._chunks: list[bytes] = []
         self._response: asyncio.Future[tuple[int, bytes]]
 
-    def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
+    def call(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
         self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         return self._response
@@ -71,7 +71,7 @@ class Http2Caller(Http1Caller):
             HTTP2_PREFACE + _encode_frame(SETTINGS) + _encode_frame(WINDOW_UPDATE, (2**30).to_bytes(4, "big"))
         )
 
-    def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
+    def call(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
         """Send a request. Unlike in the base class, `request` is only the body."""
         header = self._first_header_block if self._stream == 1 else self._indexed_header_block
         frames = _encode_frame(HEADERS, header, self._stream, END_HEADERS) + _encode_frame(

@@ -62,7 +62,7 @@ class Host:
 
     @staticmethod
     @contextmanager
-    def start_process(command: Sequence[str], ready_line: str = "") -> Iterator["subprocess.Popen[str]"]:
+    def start_process(command: Sequence[str], ready_line: str = "") -> Iterator[subprocess.Popen[str]]:
         """Start a command, and yield the process once it has printed `ready_line`. It is terminated on exit."""
         process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         try:
@@ -129,7 +129,7 @@ def run_client(command: Sequence[str], pids: Mapping[str, Sequence[int]]) -> Sam
 
 
 def collect_sample(
-    process: "subprocess.Popen[str]", pids: Mapping[str, Sequence[int]], finish: Callable[[], float] = float
+    process: subprocess.Popen[str], pids: Mapping[str, Sequence[int]], finish: Callable[[], float] = float
 ) -> Sample:
     """Read a client's result, and measure the CPU time of `pids`, given by role, during its run.
 
@@ -163,7 +163,7 @@ def collect_sample(
     )
 
 
-def expect_line(process: "subprocess.Popen[str]", expected: str) -> None:
+def expect_line(process: subprocess.Popen[str], expected: str) -> None:
     """Read one line from the process, and raise RuntimeError if it is not `expected`."""
     assert process.stdout is not None
     line = process.stdout.readline().strip()

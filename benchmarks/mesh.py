@@ -71,7 +71,7 @@ def start_control(bench: BenchEnvironment, settings: Mapping[str, str]) -> Itera
 class SidecarProcess:
     """A sidecar process that has been started but may not be ready yet."""
 
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     port: int
     admin_port: int
 
@@ -103,7 +103,7 @@ class SidecarProcess:
             raise RuntimeError(f"the sidecar exited with status {self.process.returncode}")
         try:
             _get(self.admin_port, "/readyz")
-        except (URLError, OSError):
+        except URLError, OSError:
             return False
         return True
 

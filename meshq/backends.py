@@ -94,7 +94,7 @@ def create_registry_and_store(
 
 def create_remote_redis(
     url: str, tls_files: ClientTlsFiles, get_password: PasswordProvider | None = None
-) -> "RemoteRedis":
+) -> RemoteRedis:
     """Create the endpoint of a Redis URL. It raises the same errors as `create_registry`."""
     from meshq.registry.redis.client.remote import RemoteRedis
 
@@ -172,7 +172,7 @@ def create_tracer(
 
 def _create_redis_endpoint(
     url: str, clock: Clock, tls_files: ClientTlsFiles, get_password: PasswordProvider | None
-) -> "RedisEndpoint":
+) -> RedisEndpoint:
     if url == "embedded:":
         try:
             from meshq.registry.embedded.server import EmbeddedRedis

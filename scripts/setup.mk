@@ -124,8 +124,8 @@ fi
 endef
 
 need-python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "make: meshq needs Python 3.11 or later; name one: make PYTHON=python3.13" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "make: meshq needs Python 3.14 or later; name one: make PYTHON=python3.14" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { $(call debian-package,python3-venv,Python lacks its module venv); }
 
 # Recreate the virtual environment, so that it contains only the locked packages. pip installs uv, and uv the rest.
@@ -149,8 +149,8 @@ $(demo-packages) $(test-packages) $(check-packages) $(all-packages): .venv/.inst
 	@$(call install,.venv,$*,$(if $(filter build,$*),console,cli))
 	@touch $@
 
-# The benchmarks and the tests of peer connections run on the image's Python version. It must be an optimized build, like
-# the image's, so it comes from uv or conda-forge and never from the PATH.
+# The benchmarks run on the image's Python version. It must be an optimized build, like the image's, so it comes from uv
+# or conda-forge and never from the PATH.
 image-python := $(shell sed 's/^python:\([0-9.]*\).*/\1/' sidecar/base.lock)
 build/bench/.installed: requirements.lock sidecar/base.lock | .venv/.locked
 	@echo "make: installing Python $(image-python) into $(@D)"
@@ -176,11 +176,11 @@ need-node:
 need-nginx:
 	@command -v nginx >/dev/null || { $(call debian-package,nginx-light,the comparisons with a conventional proxy need nginx); }
 
-need-browser: .venv/browser
+need-browser: $(all-packages)
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
 		{ $(call debian-package,chromium fonts-dejavu-core,the dashboard tests need Chromium); }
 
-.venv/browser .venv/gevent .venv/llm .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
+.venv/llm .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
 	@$(install-apart)
 
 .venv/search: examples/search/requirements.lock .venv/.locked

@@ -4,7 +4,7 @@
 #   make image
 #
 # That target pins the base image by digest (sidecar/base.lock), because tags are mutable.
-ARG PYTHON=python:3.13-slim
+ARG PYTHON=python:3.15-slim
 
 FROM ${PYTHON} AS wheel
 WORKDIR /src

@@ -29,7 +29,7 @@ jobs:
       matrix:
         target: [check, test, test-slow, demo]
         # The oldest supported version, and the images' version (sidecar/base.lock).
-        python: ["3.11", "3.13"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.scaling.disruptions import RunOutcome, run
 from benchmarks.scaling.rule_catalog import RuleConfig
@@ -15,9 +15,6 @@ from meshq.scaling.simulate.traces import Trace
 
 MIN_PARALLEL_TASKS = 4
 """Fewer tasks than this finish sooner than a worker process starts."""
-
-Task = TypeVar("Task")
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +40,7 @@ def run_study(study: Study, progress: Callable[[str], None] = lambda _: None) ->
     return outcomes
 
 
-def parallel_map(work: Callable[[Task], Result], tasks: Sequence[Task]) -> Iterator[Result]:
+def parallel_map[Task, Result](work: Callable[[Task], Result], tasks: Sequence[Task]) -> Iterator[Result]:
     """Apply `work` to the tasks in several processes, and yield the results in order.
 
     `work`, the tasks and the results must be picklable.

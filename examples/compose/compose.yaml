@@ -21,12 +21,12 @@ x-servers: &servers
 
 # Owns the network namespace that an app and its sidecar share, so that either can restart without the other.
 x-pod: &pod
-  image: python:3.13-slim
+  image: python:3.15-slim
   command: sleep infinity
   init: true
 
 x-app: &app
-  image: python:3.13-slim
+  image: python:3.15-slim
   init: true
   user: nobody
   volumes: [".:/app:ro"]

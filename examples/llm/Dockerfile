@@ -1,8 +1,8 @@
 # One image for the page and the worker. The manifests in kubernetes/ choose the command.
-ARG PYTHON=python:3.13-slim
+ARG PYTHON=python:3.15-slim
 FROM ${PYTHON}
 
-RUN pip install --no-cache-dir "fastapi>=0.165" "uvicorn>=0.54"
+RUN pip install --no-cache-dir "fastapi>=0.171" "uvicorn>=0.59"
 WORKDIR /llm
 COPY --chown=65532:65532 *.py ./
 COPY --chown=65532:65532 static static

@@ -1,5 +1,5 @@
 # One image for all of the shop's apps. The manifests in kubernetes/ choose the command.
-ARG PYTHON=python:3.13-slim
+ARG PYTHON=python:3.15-slim
 FROM ${PYTHON}
 
 # curl is for making calls with `kubectl exec`.

@@ -84,7 +84,7 @@ class ObjectStore:
         """Store `stream` under `key`; see `BlobStore.put`. `min_rate` is in bytes per second, and 0 disables it."""
         digest = hashlib.sha256()
 
-        async def read_chunks() -> AsyncGenerator[bytes, None]:
+        async def read_chunks() -> AsyncGenerator[bytes]:
             buffer = bytearray()
             chunks: AsyncIterator[bytes] = iterate_stream(stream)
             if min_rate:
@@ -176,7 +176,7 @@ class ObjectStore:
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def _read_verified(self, ref: BlobRef, first_chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
+    async def _read_verified(self, ref: BlobRef, first_chunk: bytes, size: int) -> AsyncGenerator[bytes]:
         """Yield an object range by range, given its first range and the `size` that the backend reported.
 
         The last range is withheld until the size and the checksum match `ref`, so that a reader never receives a
@@ -257,7 +257,7 @@ class _Directory:
             try:
                 with (self._root / key).open("rb", buffering=0) as file:
                     return os.pread(file.fileno(), _get_range_bytes(offset), offset), os.fstat(file.fileno()).st_size
-            except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+            except FileNotFoundError, IsADirectoryError, NotADirectoryError:
                 raise _missing_error(key, self._root) from None
 
         with self._translate_errors():
@@ -394,12 +394,12 @@ class _Bucket:
                     if is_valid_blob_key(item["path"]):
                         yield BlobInfo(item["path"], item["size"], item["last_modified"].timestamp())
 
-    async def _get_client(self, *, outlasts_outage: bool = False) -> "S3Store":
+    async def _get_client(self, *, outlasts_outage: bool = False) -> S3Store:
         if outlasts_outage not in self._clients:  # creating one loads a library and CA certificates
             self._clients[outlasts_outage] = await asyncio.to_thread(self._create_client, outlasts_outage)
         return self._clients[outlasts_outage]
 
-    def _create_client(self, outlasts_outage: bool) -> "S3Store":
+    def _create_client(self, outlasts_outage: bool) -> S3Store:
         from obstore.store import S3Store
 
         config: Any = {"disable_bulk_delete": True}  # not every S3-compatible server has the bulk API

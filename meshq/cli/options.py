@@ -242,7 +242,7 @@ def read_file(file: str, param_hint: str) -> bytes:
         raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=param_hint) from error
 
 
-def read_document(file: str, param_hint: str, example: str) -> "YamlDocument":
+def read_document(file: str, param_hint: str, example: str) -> YamlDocument:
     """Read a JSON or YAML mapping with `read_file`, keeping the line numbers for validation errors."""
     from meshq.policies.yaml_file import YamlDocument
     from meshq.settings import InvalidSettingsError

@@ -54,12 +54,12 @@ class Target:
     """Whether to leave the namespace unspecified (-A), instead of finding the one that has the service."""
 
     @classmethod
-    def from_id(cls, service_id: str, major: int | None = None) -> "Target":
+    def from_id(cls, service_id: str, major: int | None = None) -> Target:
         service, namespace = split_namespace(service_id)
         return cls(service, major, namespace)
 
     @classmethod
-    def from_name(cls, name: str, major: int | None = None) -> "Target":
+    def from_name(cls, name: str, major: int | None = None) -> Target:
         """Parse `ocr.shop`, or `ocr`, whose namespace is unspecified. Raise InvalidNameError if it is invalid."""
         service, namespace = split_namespace(parse_service(name))
         return cls(service, major, namespace or None)
@@ -78,7 +78,7 @@ class Target:
             return f"the namespace {self.namespace}"
         return self.name if self.major is None else f"{self.name}@{self.major}"
 
-    def within(self, namespace: str | None) -> "Target":
+    def within(self, namespace: str | None) -> Target:
         """Apply the -n option. Raise a usage error if the target names another namespace."""
         if namespace and self.namespace not in (None, namespace):
             raise typer.BadParameter(f"{self} is not in the namespace {namespace}", param_hint="--namespace")
@@ -188,7 +188,7 @@ def resolve_target(mesh_client: MeshClient, target: Target, *, must_exist: bool 
         services = fetch_majors(mesh_client)
     except ConnectionFailedError:
         raise
-    except (ApiError, MeshUnreachableError):
+    except ApiError, MeshUnreachableError:
         return target
     target = find_namespace(target, services)
     all_have_namespaces = bool(services) and all(get_namespace(service) for service in services)
@@ -224,7 +224,7 @@ def describe_unregistered(mesh_client: MeshClient, target: Target) -> str:
     """Like `describe_unknown`, but query the mesh. The message is only a hint, so a failed query also returns ""."""
     try:
         return describe_unknown(target, fetch_majors(mesh_client))
-    except (ApiError, MeshUnreachableError):
+    except ApiError, MeshUnreachableError:
         return ""
 
 

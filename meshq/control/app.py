@@ -137,7 +137,7 @@ async def send_admin_request(
 
 def build_management_reader(
     broker_url: str, management_url: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES
-) -> "ManagementQueueStats":
+) -> ManagementQueueStats:
     from meshq.broker.rabbitmq.management import ManagementQueueStats
 
     return ManagementQueueStats(broker_url, management_url, clock, tls)
@@ -166,7 +166,7 @@ class ControlServer:
         tokens: RegistrationTokens | None = None,
         access: ApiAccessRules | None = None,
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
-        restart_app: "RestartApp | None" = None,
+        restart_app: RestartApp | None = None,
         runs_schedules: bool = True,
         records_history: bool = True,
         backlog_limit_bytes: int = DEFAULT_BACKLOG_BYTES,

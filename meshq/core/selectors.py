@@ -87,7 +87,7 @@ class Address(NamedTuple):
     def __str__(self) -> str:
         return format_service(self.service) + ("" if self.selector is None else f"@{self.selector.text}")
 
-    def qualify(self, namespace: str) -> "Address":
+    def qualify(self, namespace: str) -> Address:
         """Return what the address means within `namespace`. See `meshq.core.names.qualify`."""
         return Address(qualify(self.service, namespace), self.selector)
 

@@ -240,7 +240,7 @@ class MeshFile(StrictModel):
     apps: Annotated[tuple[SkipValidation[App], ...], Field(min_length=1)]
     """The apps to run. Sidecar ports are assigned in the order of this list."""
 
-    def with_servers(self, broker: str | None, registry: str | None) -> "MeshFile":
+    def with_servers(self, broker: str | None, registry: str | None) -> MeshFile:
         """Return a copy with the broker and registry URLs replaced. A None argument keeps the file's URL.
 
         Raises:

@@ -123,7 +123,7 @@ class TerminalOutput:
                 self._stream.write(line + "\n")
                 if self._line_queue.empty():
                     self._stream.flush()
-        except (OSError, ValueError):  # the terminal was closed
+        except OSError, ValueError:  # the terminal was closed
             self._on_closed()
             while self._line_queue.get() is not None:  # discard the lines, so that `close` does not block
                 pass
@@ -253,6 +253,6 @@ def _decode_line(line: bytes) -> str:
 def _can_encode_box_chars(stream: TextIO) -> bool:
     try:
         "│┆".encode(stream.encoding or "ascii")
-    except (UnicodeEncodeError, LookupError):
+    except UnicodeEncodeError, LookupError:
         return False
     return True

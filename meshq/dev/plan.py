@@ -125,7 +125,7 @@ class AutoscaledApp(NamedTuple):
 class PlannedGateway(NamedTuple):
     """The gateway that mesh.yaml names."""
 
-    loaded_config: "LoadedConfig"
+    loaded_config: LoadedConfig
     settings: Settings
 
     @property
@@ -218,7 +218,7 @@ def make_plan(
     environment: Mapping[str, str],
     control_port: int,
     find_free_port: FreePortFinder,
-    gateway_config: "LoadedConfig | None" = None,
+    gateway_config: LoadedConfig | None = None,
 ) -> Plan:
     """Build the plan for a mesh file.
 
@@ -536,7 +536,7 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
             )
 
 
-def _check_gateway(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Iterable[SettingError]:
+def _check_gateway(mesh_file: MeshFile, gateway_config: LoadedConfig) -> Iterable[SettingError]:
     if gateway_config.config.kubernetes is not None:
         yield SettingError(
             "gateway", f"{mesh_file.gateway} reads its routes from Kubernetes: name a file with `routes:` instead"
@@ -548,7 +548,7 @@ def _check_gateway(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Itera
             )
 
 
-def _collect_gateway_warnings(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Iterable[str]:
+def _collect_gateway_warnings(mesh_file: MeshFile, gateway_config: LoadedConfig) -> Iterable[str]:
     services = list(dict.fromkeys(app.service for app in mesh_file.apps))
     rules = [rule for route in gateway_config.config.routes for rule in route.rules]
     addresses = [backend.name for rule in rules for backend in rule.backend_refs or ()]
@@ -615,7 +615,7 @@ def _build_settings(
         "subscribe": app.subscribe,
         "log_events": tuple(dict.fromkeys(logged_events)),
     }
-    values = configured_settings | planned_settings | listener_ports
+    values: dict[str, Any] = configured_settings | planned_settings | listener_ports
     return Settings(**values)
 
 

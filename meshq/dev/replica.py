@@ -66,7 +66,7 @@ class Replica:
     output: TerminalOutput
     clock: Clock
     ready_timeout: float
-    on_startup_failed: "Callable[[Replica], None]"
+    on_startup_failed: Callable[[Replica], None]
     """Called if the replica is not ready within `ready_timeout` seconds, or its app has no start attempts left."""
 
     def __post_init__(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from meshq import backends
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
@@ -31,7 +31,6 @@ from meshq_sidecar.app import Sidecar, create_tracer
 if TYPE_CHECKING:
     from meshq.gateway.app import Gateway
 
-T = TypeVar("T")
 
 EMBEDDED_MESH_NAME = "default"
 """The name in the embedded Redis's keys. A renamed mesh keeps its queued jobs, so it must also keep their records."""
@@ -46,7 +45,7 @@ class Backends(NamedTuple):
     """The control API's access to the mesh."""
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Creates a replica's sidecar. Can raise `StorageUnavailableError`, `ValueError` or `OSError`."""
-    make_gateway: "Callable[[PlannedGateway], Gateway]"
+    make_gateway: Callable[[PlannedGateway], Gateway]
     registry: Registry
     """The registry connection of `meshq dev` itself; each sidecar has a separate one."""
     list_queues: ListQueues
@@ -88,7 +87,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             return RedisRegistry(embedded_redis, EMBEDDED_MESH_NAME), RedisStore(embedded_redis, EMBEDDED_MESH_NAME)
         return backends.create_registry_and_store(plan.registry, plan.mesh, clock, files)
 
-    def make_sidecar_or_gateway(constructor: Callable[..., T], settings: Settings, label: str) -> T:
+    def make_sidecar_or_gateway[T](constructor: Callable[..., T], settings: Settings, label: str) -> T:
         """Create a sidecar or a gateway, which take the same arguments. `label` prefixes its log lines."""
         settings = with_instance_defaults(settings)
         files = _get_tls_files(settings)
@@ -104,7 +103,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         constructor = partial(Sidecar, is_autoscaled=spec.app.scale is not None)
         return make_sidecar_or_gateway(constructor, spec.settings, spec.label)
 
-    def make_gateway(planned_gateway: PlannedGateway) -> "Gateway":
+    def make_gateway(planned_gateway: PlannedGateway) -> Gateway:
         from meshq.gateway.app import Gateway  # imported lazily: it needs optional packages
 
         constructor = partial(Gateway, planned_gateway.loaded_config, (GATEWAY_HOST,))

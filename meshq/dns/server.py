@@ -99,7 +99,7 @@ class DnsServer:
         self._tasks = BackgroundTasks()
 
     @property
-    def responder(self) -> "Responder":
+    def responder(self) -> Responder:
         """The responder, which is created on first use to defer the import of dnspython."""
         if self._responder is None:
             from meshq.dns.forwarder import Forwarder

@@ -63,7 +63,7 @@ class AccessGuard:
         location: str,
         config_dir: Path,
         clock: Callable[[], float],
-        key_set: "JwksKeySet | None" = None,
+        key_set: JwksKeySet | None = None,
         identity_headers: frozenset[bytes] = frozenset(),
         name: str = "",
         shared_limits: SharedRateLimits | None = None,
@@ -308,7 +308,7 @@ class AccessGuardFactory:
         self._key_sets_by_url: WeakValueDictionary[str, JwksKeySet] = WeakValueDictionary()
 
     @classmethod
-    def for_validation(cls) -> "AccessGuardFactory":
+    def for_validation(cls) -> AccessGuardFactory:
         """Return a factory that only checks a configuration. Its guards serve no requests, so they need no clock."""
         return cls(clock=lambda: 0.0)
 
@@ -343,7 +343,7 @@ class AccessGuardFactory:
             shared_limits=self._shared_limits,
         )
 
-    def _get_key_set(self, access: AccessRules, tokens: TokenRules, config_dir: Path) -> "JwksKeySet":
+    def _get_key_set(self, access: AccessRules, tokens: TokenRules, config_dir: Path) -> JwksKeySet:
         """Return the issuer's key set. One with a new URL is empty until its `refresh` has run."""
         try:
             from meshq.gateway.auth.jwt_auth import JwksKeySet  # an optional extra

@@ -137,7 +137,7 @@ class Gateway:
         clock: Clock,
         *,
         tracer: Tracer | None = None,
-        account: "ServiceAccount | None" = None,
+        account: ServiceAccount | None = None,
     ) -> None:
         _check_against_settings(loaded_config, settings)
         self._loaded_config = loaded_config
@@ -277,7 +277,7 @@ class Gateway:
         self._apply_limits(loaded_config)
         await self._listeners.reconfigure(loaded_config, tls_contexts)
 
-    def _start_jwks_downloads(self, key_sets: "frozenset[JwksKeySet]") -> "list[asyncio.Task[None]]":
+    def _start_jwks_downloads(self, key_sets: frozenset[JwksKeySet]) -> list[asyncio.Task[None]]:
         """Start the downloads that are due. They run concurrently, so that a slow issuer delays nothing else."""
         return [self._tasks.start(keys.refresh(), "download a JWKS") for keys in key_sets if keys.is_stale]
 

@@ -134,7 +134,7 @@ class _StatusToken(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.message_id}{hashes}-{self.backend_id}{suffix}"
 
     @classmethod
-    def parse(cls, text: str) -> "_StatusToken":
+    def parse(cls, text: str) -> _StatusToken:
         """Parse any text without failing. Only the signature shows whether it is a valid token."""
         job, _, backend = text.partition("-")
         message_id, _, hashes = job.partition(".")

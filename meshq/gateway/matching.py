@@ -16,14 +16,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from meshq.core.http.messages import Headers
-
-T = TypeVar("T")
 
 NameValuePairs = tuple[tuple[bytes, bytes], ...]
 
@@ -166,7 +164,7 @@ class RequestAttributes:
         return self._query_params
 
 
-class MatchedRule(NamedTuple, Generic[T]):
+class MatchedRule[T](NamedTuple):
     """The result of a route lookup: a rule and the path prefix by which it matched."""
 
     rule: T
@@ -174,7 +172,7 @@ class MatchedRule(NamedTuple, Generic[T]):
     """The prefix that matched; the whole path for an exact match."""
 
 
-class HostRuleTable(Generic[T]):
+class HostRuleTable[T]:
     """The rules of one hostname, indexed by path. `rules` must be in configuration order."""
 
     def __init__(self, rules: Iterable[tuple[MatchConditions, T]]) -> None:
@@ -217,7 +215,7 @@ def _precedence_key(entry: tuple[MatchConditions, object]) -> tuple[bool, bool, 
     return not conditions.patterns, not conditions.method, -len(conditions.headers), -len(conditions.query_params)
 
 
-class HostnameMap(Generic[T]):
+class HostnameMap[T]:
     """Maps hostnames to values. The key `*.example.com` matches all subdomains, and "" matches any host."""
 
     def __init__(self, values: Mapping[str, T]) -> None:
@@ -238,7 +236,7 @@ class HostnameMap(Generic[T]):
             yield values[""]
 
 
-class RuleTable(Generic[T]):
+class RuleTable[T]:
     """All rules of a gateway, indexed by port, listener hostname, route hostname and path.
 
     Args:
@@ -278,7 +276,7 @@ class RuleTable(Generic[T]):
         return None
 
 
-def _find_path_tables(
+def _find_path_tables[T](
     listeners_by_port: Mapping[int, HostnameMap[HostnameMap[HostRuleTable[T]]]], port: int, host: str
 ) -> tuple[HostRuleTable[T], ...]:
     listeners = listeners_by_port.get(port)  # None while a removed port is draining

@@ -210,7 +210,7 @@ class GatewayProxy:
 
     async def _route_request(
         self, port: int, remote: RemoteEnd, exchange: HttpExchange, reservations: ExitStack
-    ) -> "_PendingRequest | None":
+    ) -> _PendingRequest | None:
         """Find the request's rule, check its access, and forward it. Return None if it has ended without that.
 
         Raises:
@@ -420,7 +420,7 @@ class GatewayProxy:
         reservations: ExitStack,
         forwarding: ForwardingInfo,
         authorizer: ExternalAuthorizer,
-    ) -> "_PendingRequest | None":
+    ) -> _PendingRequest | None:
         with self._reserve(routed.size, routed.client_id, str(authorizer.backend)):
             decision = await self._authorize(routed.exchange, forwarding, authorizer)
         if isinstance(decision, HttpResponse):
@@ -435,7 +435,7 @@ class GatewayProxy:
 
     def _forward(
         self, routed: _RoutedRequest, reservations: ExitStack, parsed_headers: SplitHeaders, approval: Approval | None
-    ) -> "_PendingRequest | None":
+    ) -> _PendingRequest | None:
         """Choose a backend, apply the rule's filters, and send the call. Raises ProblemError."""
         exchange = routed.exchange
         rule = routed.rule
@@ -512,7 +512,7 @@ class GatewayProxy:
         deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
         return replace(call, job=JobOptions(), deadline_ms=deadline_ms)
 
-    def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
+    def _reserve(self, size: int, client_id: str, service: str) -> _RequestReservation:
         """Return a reservation of a slot and `size` bytes for a request to `service`. It must be entered at once.
 
         Raises:

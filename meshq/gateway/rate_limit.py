@@ -46,7 +46,7 @@ class RateLimiter:
     """
 
     def __init__(
-        self, limit: RateLimit, location: str, name: str, shared_limits: "SharedRateLimits | None" = None
+        self, limit: RateLimit, location: str, name: str, shared_limits: SharedRateLimits | None = None
     ) -> None:
         self._period_seconds = limit.per / 1000
         self._seconds_per_request = self._period_seconds / limit.requests

@@ -221,7 +221,7 @@ class CompiledConfig:
 
     None if all rules have the same restriction, because there is then nothing to bypass.
     """
-    key_sets: "frozenset[JwksKeySet]" = frozenset()
+    key_sets: frozenset[JwksKeySet] = frozenset()
 
 
 _RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, CompiledRule]]]]]
@@ -277,7 +277,7 @@ class _GuardBuilder:
                 self._identity_headers[self._get_namespace(route)].update(section.identity_headers)
 
     @property
-    def key_sets(self) -> "frozenset[JwksKeySet]":
+    def key_sets(self) -> frozenset[JwksKeySet]:
         return frozenset(guard.key_set for guard in self._guards_by_location.values() if guard and guard.key_set)
 
     def build(self, route: HttpRoute, access: AccessRules, location: str, name: str) -> AccessGuard | None:

@@ -235,7 +235,7 @@ class Acceptor:
     def _try_accept(self) -> bool:
         try:
             client_socket, (address, *_) = self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return False
         except OSError as error:
             log.warning("failed to accept a connection on port %d: %s; retrying shortly", self.port, error)

@@ -33,7 +33,7 @@ def create_app(title: str, **options: Any) -> FastAPI:
 
     Args:
         title: The name of the API in its OpenAPI document.
-        **options: Further arguments of `FastAPI`. `/openapi.json` is served only if `openapi_url` is given.
+        **options: Further arguments of `FastAPI`.
     """
     defaults: dict[str, Any] = {
         "version": __version__,

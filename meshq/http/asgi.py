@@ -221,7 +221,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
 
             scope = {**scope, RAW_REQUEST_KEY: request, CLIENT_NAME_KEY: self._client_name}
             await self.config.loaded_app(scope, receive_buffered_request, send)
-        except (ClientDisconnect, asyncio.CancelledError):
+        except ClientDisconnect, asyncio.CancelledError:
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
         except StreamAbortedError:
             self.cycle.disconnected = True  # otherwise uvicorn logs the incomplete response as an error

@@ -5,12 +5,9 @@ that holds the most, so that one client cannot lock out the others. A client ID 
 """
 
 from collections.abc import Collection, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class ClientIndex(Generic[T]):
+class ClientIndex[T]:
     """An insertion-ordered set of items, grouped by client ID so that the largest group can be evicted first.
 
     An item with an empty client ID belongs to no group.

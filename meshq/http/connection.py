@@ -137,7 +137,7 @@ class ConnectionOwner(Protocol):
     """If False, HTTP/1 connections close after their next response."""
 
     memory: MemoryBudget
-    http2_factory: "Http2Factory | None"
+    http2_factory: Http2Factory | None
     """Creates HTTP/2 connections. None if HTTP/2 is disabled."""
 
     def reserve_response(self, size: int) -> MemoryReservation:

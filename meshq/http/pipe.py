@@ -38,7 +38,7 @@ class Pipe(asyncio.BufferedProtocol, MeteredConnection):
         awaits_request: Set by the owner while nothing is lost if the server closes the connection to make room.
     """
 
-    def __init__(self, on_open: "Callable[[Pipe], None]" = noop) -> None:
+    def __init__(self, on_open: Callable[[Pipe], None] = noop) -> None:
         self.buffer = b""
         self.has_input_ended = False
         self.on_input: Callable[[int], None] = noop
@@ -81,7 +81,7 @@ class Pipe(asyncio.BufferedProtocol, MeteredConnection):
             self._input_event.clear()
             await self._input_event.wait()
 
-    def set_upstream(self, upstream: "Pipe") -> None:
+    def set_upstream(self, upstream: Pipe) -> None:
         """Let the server count the pipe to which this client's bytes go as a part of this one."""
         self._upstream = upstream
         upstream.on_input = self.on_input

@@ -19,7 +19,7 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
-from functools import cached_property, partial
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -253,19 +253,14 @@ class Server:
         self._all_closed_event.clear()
         return not self._own_connections or await wait_for_event(self._all_closed_event, timeout)
 
-    @cached_property
-    def _loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop, cached because `asyncio.get_running_loop` makes a system call on Python 3.11."""
-        return asyncio.get_running_loop()
-
     def now(self) -> float:
-        return self._loop.time()
+        return asyncio.get_running_loop().time()
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        self._loop.call_soon(callback)
+        asyncio.get_running_loop().call_soon(callback)
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> None:
-        self._loop.call_later(delay, callback)
+        asyncio.get_running_loop().call_later(delay, callback)
 
     def on_connection_made(self, connection: ManagedConnection, client: str) -> None:
         """Admit a new connection. At the limit, evict another one or else reject it. `client` is "" if unidentified."""

@@ -89,7 +89,7 @@ def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:
         # The peer's socket is gone, unless a redirect has changed its port so that the lookup has missed it.
         if get_original_destination(sock) is None:
             return True
-    except (OSError, AttributeError, struct.error):
+    except OSError, AttributeError, struct.error:
         pass
     # The peer's state is unknown, so any FIN counts: one that was already read, or one that `poll` finds.
     if has_received_eof or sock is None or sock.fileno() < 0:
@@ -103,7 +103,7 @@ def count_unacknowledged_bytes(sock: Any) -> int:
     """Return the number of bytes in the kernel's send buffer, or 0 if it is unknown."""
     try:
         return int(struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))[0])
-    except (OSError, AttributeError, ValueError):
+    except OSError, AttributeError, ValueError:
         return 0
 
 
@@ -169,7 +169,7 @@ def is_accepted(client_socket: socket.socket) -> bool | None:
     """
     try:
         return _get_peer_inode(client_socket) > 0
-    except (OSError, AttributeError, struct.error):
+    except OSError, AttributeError, struct.error:
         return None
 
 

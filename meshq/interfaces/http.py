@@ -33,7 +33,7 @@ class HttpExchange(Protocol):
         Thousands of exchanges may be waiting for their responses at the same time.
         """
 
-    def upgrade(self, protocol: str, upgraded: "UpgradedConnection") -> bool:
+    def upgrade(self, protocol: str, upgraded: UpgradedConnection) -> bool:
         """Respond with 101 Switching Protocols and transfer the connection to `upgraded`.
 
         Returns:
@@ -63,7 +63,7 @@ class UpgradedConnection(Protocol):
     def pause_writing(self) -> None:
         """Stop writing, because the transport's write buffer is full."""
 
-    def on_close(self, callback: "Callable[[UpgradedConnection], None]") -> None:
+    def on_close(self, callback: Callable[[UpgradedConnection], None]) -> None:
         """Register a callback for the loss of the connection."""
 
     def drain(self) -> None:

@@ -27,10 +27,10 @@ class Spool(Protocol):
                 durable. After any other outcome, the message is not in the spool.
         """
 
-    def read_next(self) -> "SpoolRecord | None":
+    def read_next(self) -> SpoolRecord | None:
         """Return the oldest unread message, or None if there is none. Corrupt messages are logged and skipped."""
 
-    def remove(self, record: "SpoolRecord") -> None:
+    def remove(self, record: SpoolRecord) -> None:
         """Remove a message that the broker has confirmed.
 
         A message that is not removed is read again after a restart or `rewind`.

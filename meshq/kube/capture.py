@@ -376,7 +376,7 @@ def _has_special_routing(service: KubeObject) -> bool:
     return service.get("internalTrafficPolicy") == "Local" or bool(service.get("publishNotReadyAddresses"))
 
 
-def _lacks_zones(groups: Sequence["_Replicas"]) -> bool:
+def _lacks_zones(groups: Sequence[_Replicas]) -> bool:
     """Return whether a Ready pod lacks its zone. Other pods do not count, because scheduling adds the label."""
     ready_templates = [group.template for group in groups if any(pod.is_ready for pod in group.pods)]
     return any(ZONE_LABEL not in dict(template.labels) for template in ready_templates)

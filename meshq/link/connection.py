@@ -94,7 +94,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         "request_id",
     )
 
-    def __init__(self, link: "Link", request_id: int, request: HttpRequest) -> None:
+    def __init__(self, link: Link, request_id: int, request: HttpRequest) -> None:
         self.request = request
         self.request_id = request_id
         self.accepts_stream = request.accepts_stream
@@ -168,7 +168,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         if (link := self._detach()) is not None:
             link.send_response(self.request_id, frames.encode_failed_frame(self.request_id, failure))
 
-    def _detach(self) -> "Link | None":
+    def _detach(self) -> Link | None:
         """End the exchange and its request stream. Return the link to respond on, or None if it had already ended."""
         link = self._connection
         self._connection = None
@@ -232,9 +232,9 @@ class Link(asyncio.Protocol):
         get_health: Callable[[], Pong] = Pong,
         memory: MemoryBudget | None = None,
         stream_filter: Callable[[HttpRequest], bool] = lambda _: False,
-        on_hello: Callable[["Link"], None] = noop,
-        on_goodbye: Callable[["Link"], None] = noop,
-        on_disconnect: Callable[["Link"], None] = noop,
+        on_hello: Callable[[Link], None] = noop,
+        on_goodbye: Callable[[Link], None] = noop,
+        on_disconnect: Callable[[Link], None] = noop,
     ) -> None:
         self.remote_hello: Hello | None = None
         """The remote end's HELLO, or None until it arrives."""
@@ -730,7 +730,7 @@ class Link(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def on_close(self, callback: Callable[["UpgradedConnection"], None]) -> None:
+    def on_close(self, callback: Callable[[UpgradedConnection], None]) -> None:
         self._notify_server_of_close = callback
 
     def drain(self) -> None:

@@ -13,16 +13,14 @@ A layer with nothing to do afterwards may be a plain function that returns `inne
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
-MessageT = TypeVar("MessageT")
-ResultT = TypeVar("ResultT")
-
-Handler = Callable[[MessageT], Awaitable[ResultT]]
-Layer = Callable[[Handler[MessageT, ResultT], MessageT], Awaitable[ResultT]]
+type Handler[MessageT, ResultT] = Callable[[MessageT], Awaitable[ResultT]]
+type Layer[MessageT, ResultT] = Callable[[Handler[MessageT, ResultT], MessageT], Awaitable[ResultT]]
 
 
-def stack(*layers: Layer[MessageT, ResultT] | None, to: Handler[MessageT, ResultT]) -> Handler[MessageT, ResultT]:
+def stack[MessageT, ResultT](
+    *layers: Layer[MessageT, ResultT] | None, to: Handler[MessageT, ResultT]
+) -> Handler[MessageT, ResultT]:
     """Return a handler that passes a message through `layers`, in order, to `to`. None stands for a disabled layer."""
     handler = to
     for layer in reversed(layers):

@@ -14,8 +14,6 @@ from meshq.core.selectors import Address, parse_address
 MAX_VERSIONS = 100
 """The maximum number of major versions in one list or map."""
 
-_T = TypeVar("_T")
-
 
 def with_schema(**keywords: Any) -> GetPydanticSchema:
     """Return a pydantic annotation that adds `keywords` to a type's JSON Schema.
@@ -167,6 +165,7 @@ Major = Annotated[
         {"anyOf": [{"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR_VERSION}, _MAJOR_STRING_SCHEMA]}
     ),
 ]
+_T = TypeVar("_T")  # pydantic would turn a `type` alias into a `$ref`, which a CRD cannot contain
 MapByMajorVersion = Annotated[
     dict[Major, _T],
     Field(max_length=MAX_VERSIONS),

@@ -5,7 +5,7 @@ Only components that read such a file import this module, because pydantic is sl
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
@@ -19,9 +19,6 @@ from ruamel.yaml.scalarbool import ScalarBoolean
 from meshq.settings.model import InvalidSettingsError, SettingError
 
 Location = tuple[str | int, ...]
-
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 
 def read_config_file(path: Path, minimal_example: str) -> str:
@@ -79,7 +76,9 @@ class YamlDocument:
         """Return the whole document as JSON-compatible data, with keys and dates as strings."""
         return dict(to_jsonable_python(self.get(), fallback=str))
 
-    def validate(self, model: type[_Model], data: object, base_location: Location = (), **options: Any) -> _Model:
+    def validate[Model: BaseModel](
+        self, model: type[Model], data: object, base_location: Location = (), **options: Any
+    ) -> Model:
         """Validate part of the document against a model.
 
         Args:
@@ -127,7 +126,7 @@ class YamlDocument:
             try:
                 line = node.lc.data[part][0] + 1
                 node = node[part]
-            except (AttributeError, KeyError, IndexError, TypeError):
+            except AttributeError, KeyError, IndexError, TypeError:
                 break
         return line
 
@@ -183,6 +182,6 @@ def _lookup(root: Any, location: Location) -> Any:
     for part in location:
         try:
             root = root[part]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
     return root

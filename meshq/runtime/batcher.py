@@ -5,26 +5,21 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, split_into_batches
 from meshq.runtime.tasks import BackgroundTasks, call_logging_errors, resolve_future
 
-KeyT = TypeVar("KeyT")
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
 
-
-class _Batch(Generic[KeyT, ItemT]):
+class _Batch[KeyT, ItemT]:
     def __init__(self, destination: KeyT) -> None:
         self.destination = destination
         self.items: list[ItemT] = []
         self.size_bytes = 0
 
 
-class Batcher(Generic[KeyT, ItemT]):
+class Batcher[KeyT, ItemT]:
     """Collects items by destination, and passes them to `send` at the end of the event loop iteration, in order.
 
     A batch has at most `max_items` items and, unless it has only one, at most `MAX_BATCH_BYTES` bytes.
@@ -89,13 +84,13 @@ class Batcher(Generic[KeyT, ItemT]):
         self.flush()
 
 
-class _Submission(Struct, Generic[ItemT, ResultT]):
+class _Submission[ItemT, ResultT](Struct):
     item: ItemT
     size_bytes: int
     result: asyncio.Future[ResultT]
 
 
-class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
+class BatchedOperation[KeyT, ItemT, ResultT]:
     """Batches items whose callers wait for the result.
 
     While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
@@ -148,7 +143,7 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
                 resolve_future(entry.result, result)
 
 
-def _fail(batch: list[_Submission[ItemT, ResultT]], error: Exception) -> None:
+def _fail[ItemT, ResultT](batch: list[_Submission[ItemT, ResultT]], error: Exception) -> None:
     """Raise `error` in each caller, and empty the batch.
 
     The error's traceback refers to the frames that hold the batch. Its futures would complete a reference cycle, which

@@ -17,7 +17,7 @@ def load_time_zone(name: str) -> ZoneInfo:
     """Return an IANA time zone. Raise ValueError if it is unknown."""
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise ValueError(f"{name!r} is not a time zone such as Europe/Paris") from None
 
 

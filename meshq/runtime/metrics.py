@@ -12,8 +12,6 @@ series.
 prometheus-client is imported on the first scrape. It loads an HTTP server and client, which cost 2 MB of memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

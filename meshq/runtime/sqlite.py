@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import NamedTuple, Protocol, Self
 
 from meshq.runtime import lock
 from meshq.runtime.lock import StorageUnavailableError
@@ -62,10 +62,7 @@ class Transaction(Protocol):
         """Return this failed transaction's retryable changes, followed by the changes of `newer`."""
 
 
-TransactionT = TypeVar("TransactionT", bound=Transaction)
-
-
-class GroupCommitter(Generic[TransactionT]):
+class GroupCommitter[TransactionT: Transaction]:
     """A writer thread that commits accumulated changes in batches.
 
     Add changes with `with committer as changes: ...`, which locks the pending transaction.
@@ -189,7 +186,7 @@ class _SqlTransaction:
     def __bool__(self) -> bool:
         return bool(self.retryable_statements or self.rejectable_statements or self.callbacks)
 
-    def merge_for_retry(self, newer: "_SqlTransaction") -> "_SqlTransaction":
+    def merge_for_retry(self, newer: _SqlTransaction) -> _SqlTransaction:
         callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
         return _SqlTransaction(
             self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks

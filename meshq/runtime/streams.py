@@ -10,7 +10,7 @@ class StreamAbortedError(ConnectionError):
     """A streamed body ended before it was complete."""
 
 
-async def iterate_stream(stream: BodyStream) -> AsyncGenerator[bytes, None]:
+async def iterate_stream(stream: BodyStream) -> AsyncGenerator[bytes]:
     """Start the stream and yield its data as it arrives. Closing the generator cancels the stream.
 
     Raises:

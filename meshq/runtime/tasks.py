@@ -7,13 +7,11 @@ import asyncio
 import logging
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from meshq.core.http.streams import BodyStream
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 def create_shutdown_event() -> asyncio.Event:
@@ -24,33 +22,10 @@ def create_shutdown_event() -> asyncio.Event:
     return stop_event
 
 
-def resolve_future(future: "asyncio.Future[T]", result: T) -> None:
+def resolve_future[T](future: asyncio.Future[T], result: T) -> None:
     """Set the future's result, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(result)
-
-
-class TimeLimit:
-    """`asyncio.timeout` for code that may run in a task that was cancelled earlier, such as cleanup and the SDK.
-
-    In such a task, `asyncio.timeout` raises CancelledError instead of TimeoutError on Python 3.11.2 (Debian 12).
-    """
-
-    def __init__(self, seconds: float | None) -> None:
-        self._timeout = asyncio.timeout(seconds)
-
-    async def __aenter__(self) -> asyncio.Timeout:
-        self._earlier_cancellations = _count_cancellations()
-        return await self._timeout.__aenter__()
-
-    async def __aexit__(self, exc_type: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        await self._timeout.__aexit__(exc_type, error, None)
-        if (
-            exc_type is asyncio.CancelledError
-            and self._timeout.expired()
-            and _count_cancellations() <= self._earlier_cancellations
-        ):
-            raise TimeoutError from error
 
 
 class SharedTimeLimit:
@@ -97,15 +72,10 @@ class SharedTimeLimit:
             task.cancel()
 
 
-def _count_cancellations() -> int:
-    task = asyncio.current_task()
-    return 0 if task is None else task.cancelling()
-
-
 async def run_with_timeout(awaitable: Awaitable[object], timeout: float | None) -> bool:
     """Await `awaitable`, cancelling it after `timeout` seconds. Return False if it timed out."""
     try:
-        async with TimeLimit(timeout):
+        async with asyncio.timeout(timeout):
             await awaitable
     except TimeoutError:
         return False

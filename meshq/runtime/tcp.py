@@ -13,9 +13,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CONNECT_TIMEOUTS_SECONDS = (0.25, 0.25, 0.25, 0.25, 0.5, 0.5, 1.0, 2.0)
 """Timeouts of successive TCP handshakes with one address.
@@ -35,7 +33,7 @@ _lookups_by_host: dict[str, Future[list[str]]] = {}
 """The latest lookup of each host. Callers share it while it runs, so that stalled queries do not pile up."""
 
 
-def start_daemon_thread(func: Callable[[], T], name: str) -> Future[T]:
+def start_daemon_thread[T](func: Callable[[], T], name: str) -> Future[T]:
     """Run `func` in a daemon thread, which does not delay the exit of the process as an executor's thread would."""
     future = Future[T]()
     # Make the future uncancellable, so that the thread can always set its result.
@@ -143,6 +141,6 @@ def is_peer_dead(sock: Any) -> bool:
     try:
         tcp_info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_STRUCT.size)
         retransmissions, last_ack_ms = _TCP_INFO_STRUCT.unpack(tcp_info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     return bool(retransmissions > 1 and last_ack_ms >= DEAD_HOST_SECONDS * 1000)

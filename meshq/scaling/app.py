@@ -127,7 +127,7 @@ def _read_tls_files(environment: Mapping[str, str], errors: list[SettingError]) 
     return None
 
 
-def connect_in_cluster(environment: Mapping[str, str]) -> "KubernetesClient":
+def connect_in_cluster(environment: Mapping[str, str]) -> KubernetesClient:
     """Create a Kubernetes client from the pod's service account.
 
     The adapter is imported lazily, because most configurations do not need it.
@@ -166,7 +166,7 @@ class SignalsServer:
         settings: SignalsSettings,
         clock: Clock,
         environment: Mapping[str, str] = os.environ,
-        connect_cluster: Callable[[Mapping[str, str]], "KubernetesClient"] = connect_in_cluster,
+        connect_cluster: Callable[[Mapping[str, str]], KubernetesClient] = connect_in_cluster,
     ) -> None:
         server = settings.server
         errors = list[SettingError]()
@@ -299,12 +299,12 @@ class SignalsServer:
         self._election = LeaderElection(cluster, cluster.read_own_namespace(), LEASE_NAME)
         self._start_task(self._run_election(self._election, cluster), "leader election")
 
-    async def _run_election(self, election: "LeaderElection", cluster: "KubernetesClient") -> None:
+    async def _run_election(self, election: LeaderElection, cluster: KubernetesClient) -> None:
         while self._sampler.snapshot is EMPTY_SNAPSHOT:
             await wait_for_event(self._sampler.first_snapshot_event, ELECTION_DELAY_SECONDS)
         await election.run(lambda: self._scale_workloads(cluster))
 
-    async def _scale_workloads(self, cluster: "KubernetesClient") -> None:
+    async def _scale_workloads(self, cluster: KubernetesClient) -> None:
         """Scale for one term as the leader. It starts afresh, because another leader may have changed the workloads."""
         settings = self._settings
         sampler = self._sampler
@@ -319,7 +319,7 @@ class SignalsServer:
 
                 tasks.create_task(MeshServiceScaling(cluster, sampler, scaler).run())
 
-    def _connect_kubernetes(self, variable: str) -> "KubernetesClient":
+    def _connect_kubernetes(self, variable: str) -> KubernetesClient:
         """Create a Kubernetes client, or raise InvalidSettingsError for the `variable` that requires it."""
         try:
             cluster = self._connect_cluster(self._environment)

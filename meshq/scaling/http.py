@@ -31,7 +31,7 @@ def create_app(
     signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str, clock: Clock
 ) -> FastAPI:
     """Create the application. `render_metrics` returns the body of `/metrics`, of type `metrics_content_type`."""
-    app = apis.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(apis.deny_by_default)])
+    app = apis.create_app("meshq signals", dependencies=[Depends(apis.deny_by_default)])
     router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
     error_responses: dict[int | str, Any] = {
         "default": {"description": "An error", "content": {"application/problem+json": {}}}
@@ -65,6 +65,10 @@ def create_app(
     async def metrics() -> Response:
         """Return the scaling decisions as Prometheus gauges."""
         return Response(render_metrics(), media_type=metrics_content_type)
+
+    @router.get("/openapi.json", include_in_schema=False)
+    async def get_openapi() -> dict[str, Any]:
+        return app.openapi()
 
     @router.get("/livez", response_class=PlainTextResponse)
     async def liveness() -> str:

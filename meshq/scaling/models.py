@@ -77,7 +77,7 @@ class ScaleExplanation(ScaleStatus):
 
 
 def build_status(signal: ScalingSignal) -> ScaleStatus:
-    fields = _decision_fields(signal.sample, signal.decision) | service_as_fields(signal.service)
+    fields: dict[str, Any] = _decision_fields(signal.sample, signal.decision) | service_as_fields(signal.service)
     return ScaleStatus(version=signal.version, topic=signal.topic, **fields)
 
 

@@ -129,5 +129,5 @@ def _decode_broadcast(text: str) -> DecisionBroadcast | None:
     """Decode a broadcast, or return None if it is malformed or from another version of meshq."""
     try:
         return msgspec.json.decode(text, type=DecisionBroadcast)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None

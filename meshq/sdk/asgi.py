@@ -9,6 +9,7 @@ import asyncio
 import gc
 import inspect
 import logging
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -24,7 +25,6 @@ from meshq.core.http.messages import FailureKind, Headers, HttpRequest, HttpResp
 from meshq.core.http.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
@@ -51,7 +51,7 @@ _FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
 
 def is_wsgi(app: Callable[..., Any]) -> bool:
     """Return whether `app` takes WSGI's two arguments instead of ASGI's three."""
-    parameters = inspect.signature(app).parameters.values()
+    parameters = inspect.signature(app, annotation_format=Format.FORWARDREF).parameters.values()
     return len(parameters) == 2 and all(parameter.kind is not parameter.VAR_POSITIONAL for parameter in parameters)
 
 
@@ -232,7 +232,7 @@ async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, sen
         await send(message)
 
     try:
-        async with TimeLimit(seconds=None) as cancel_scope:  # never expires unless `watch` reschedules it
+        async with asyncio.timeout(delay=None) as cancel_scope:  # never expires unless `watch` reschedules it
             watcher = asyncio.get_running_loop().create_task(watch(), name="watch for a disconnect")
             try:
                 await app(scope, messages.get, send_response)

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import update_wrapper
 from itertools import islice
-from typing import Any, NamedTuple, Protocol, TypeVar, overload
+from typing import Any, NamedTuple, Protocol, overload
 
 from meshq.runtime.tasks import resolve_future, wait_for_event
 from meshq.sdk.propagation import get_current_context
@@ -15,19 +15,16 @@ from meshq.sdk.times import Seconds, advancing_test_clock, to_seconds
 
 logger = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 
 class BatchDecorator(Protocol):
     """Converts an async or synchronous function on a list to an async function on one item."""
 
     @overload
-    def __call__(
+    def __call__[Item, Result](
         self, function: Callable[[list[Item]], Awaitable[Iterable[Result]]], /
     ) -> Callable[[Item], Coroutine[Any, Any, Result]]: ...
     @overload
-    def __call__(
+    def __call__[Item, Result](
         self, function: Callable[[list[Item]], Iterable[Result]], /
     ) -> Callable[[Item], Coroutine[Any, Any, Result]]: ...
 
@@ -170,8 +167,5 @@ class _Batcher:
         return results
 
     def _call_blocking(self, items: list[Any]) -> Any:
-        try:
-            output = self._function(items)
-        except StopIteration as error:  # a future cannot hold it, so `to_thread` would never return on Python 3.11
-            raise RuntimeError(f"{self._function!r} raised StopIteration") from error
+        output = self._function(items)
         return output if inspect.isawaitable(output) else list(output)  # a generator must also run in this thread

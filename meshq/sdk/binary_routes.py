@@ -6,6 +6,7 @@ first built as usual, so that FastAPI classifies its parameters, and then again 
 
 import inspect
 import io
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import reduce, wraps
 from operator import or_
@@ -117,7 +118,7 @@ def _plan_changes(route: APIRoute) -> dict[str, Any]:
         return {}
     adapted_endpoint: Any = with_parameters(endpoint, parameters.values())
     adapted_endpoint.__signature__ = adapted_endpoint.__signature__.replace(
-        return_annotation=inspect.signature(route.endpoint).return_annotation
+        return_annotation=inspect.signature(route.endpoint, annotation_format=Format.FORWARDREF).return_annotation
     )
     adapted_endpoint._is_adapted = True
     return {"endpoint": adapted_endpoint, "name": route.name, "description": route.description} | changes

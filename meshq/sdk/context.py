@@ -61,7 +61,7 @@ class Context:
     """
 
     def __init__(
-        self, request: HttpRequest, mesh: "Mesh | None", is_abandoned: Callable[[], object] = lambda: False
+        self, request: HttpRequest, mesh: Mesh | None, is_abandoned: Callable[[], object] = lambda: False
     ) -> None:
         self.request = request
         self.finished = False
@@ -85,7 +85,7 @@ class Context:
         return f"<Context {self.message_id} attempt {self.attempt} from {self.caller or 'an unknown caller'}>"
 
     @property
-    def mesh(self) -> "Mesh":
+    def mesh(self) -> Mesh:
         """The client for the handler's calls and events: a `Mesh`, or a `SyncMesh` in a synchronous handler.
 
         Raises:
@@ -99,7 +99,7 @@ class Context:
         return self._sync_mesh  # type: ignore[return-value]  # SyncContext declares the correct type
 
     @cached_property
-    def _sync_mesh(self) -> "SyncMesh":
+    def _sync_mesh(self) -> SyncMesh:
         from meshq.sdk.sync import SyncMesh
 
         assert self._mesh is not None

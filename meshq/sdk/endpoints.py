@@ -1,11 +1,12 @@
 """Adapts handlers to FastAPI, which reads from a function's signature where each argument comes from."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial, update_wrapper
 from pathlib import Path
 from types import NoneType
-from typing import Annotated, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import Annotated, Any, Concatenate, Protocol, overload
 
 from fastapi import Body, Depends
 from fastapi.routing import APIRoute
@@ -17,29 +18,25 @@ from meshq.sdk.raw_bodies import read_raw_body, save_raw_body
 
 Function = Callable[..., Any]
 
-P = ParamSpec("P")
-B = TypeVar("B")
-R = TypeVar("R")
 
-
-class HandlerDecorator(Protocol[B, R]):
+class HandlerDecorator[B, R](Protocol):
     """Accepts an async or synchronous handler whose first parameter takes the body `B`, and that returns `R`."""
 
     @overload
-    def __call__(
+    def __call__[**P](
         self, handler: Callable[Concatenate[B, P], Coroutine[Any, Any, R]], /
     ) -> Callable[Concatenate[B, P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, handler: Callable[Concatenate[B, P], R], /) -> Callable[Concatenate[B, P], R]: ...
+    def __call__[**P](self, handler: Callable[Concatenate[B, P], R], /) -> Callable[Concatenate[B, P], R]: ...
 
 
-class BodylessHandlerDecorator(Protocol[R]):
+class BodylessHandlerDecorator[R](Protocol):
     """Accepts an async or synchronous handler that returns `R`."""
 
     @overload
-    def __call__(self, handler: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    def __call__[**P](self, handler: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, handler: Callable[P, R], /) -> Callable[P, R]: ...
+    def __call__[**P](self, handler: Callable[P, R], /) -> Callable[P, R]: ...
 
 
 def build_operation_endpoint(operation: Operation[Any, Any], path: str, handler: Function) -> Function:
@@ -84,7 +81,7 @@ def get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
     try:
         signature = inspect.signature(function, eval_str=True)
     except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     bound_arguments = function.keywords if isinstance(function, partial) else {}
     return {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
 

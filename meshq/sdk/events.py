@@ -29,7 +29,7 @@ class Published(NamedTuple):
     """The reason why the event was rejected. None if it was stored durably."""
 
     @classmethod
-    def from_response(cls, response: HttpResponse) -> "Published":
+    def from_response(cls, response: HttpResponse) -> Published:
         """Parse the sidecar's response to a single accepted event."""
         message_id = get_header(response.headers, b"meshq-message-id") or b""
         has_no_subscribers = get_header(response.headers, b"meshq-subscribers") == b"0"
@@ -50,7 +50,7 @@ async def iter_batches(
     key: Callable[[Any], str] | None,
     id: Callable[[Any], str] | None,
     max_bytes: int = MAX_BATCH_BYTES,
-) -> AsyncGenerator[EventBatch, None]:
+) -> AsyncGenerator[EventBatch]:
     """Encode the items as events and yield them in batches, in order.
 
     Args:
@@ -78,7 +78,7 @@ async def iter_batches(
         yield EventBatch(len(encoded_events), b"[%b]" % b",".join(encoded_events))
 
 
-async def _iterate(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any, None]:
+async def _iterate(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any]:
     if isinstance(items, AsyncIterable):
         async for item in items:
             yield item
@@ -120,7 +120,7 @@ def parse_batch_outcomes(response: HttpResponse) -> list[Published] | None:
     """Return the outcome of each event in a batch, or None if the response does not list them."""
     try:
         return [_parse_outcome(outcome) for outcome in json.loads(response.body)["events"]]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

@@ -7,23 +7,14 @@ from datetime import date, time, timedelta
 from enum import Enum
 from functools import lru_cache
 from types import NoneType
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 from urllib.parse import quote, urlencode
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar as DefaultedTypeVar
-
-    In = DefaultedTypeVar("In", default=None)
-    Out = DefaultedTypeVar("Out", default=None)
-else:  # typing.TypeVar takes a default only from Python 3.13 on
-    In = TypeVar("In")
-    Out = TypeVar("Out")
 
 _OPERATION_PATTERN = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
 _PATH_PARAMETER_PATTERN = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
 
 
-class Operation(Generic[In, Out]):
+class Operation[In = None, Out = None]:
     """A service's route with the types of its body and result, which the service and its callers share.
 
     Pass it to `Mesh.call`, `Mesh.send` and `Service.implement`. A type is a model, a dataclass, bytes, or a JSON type

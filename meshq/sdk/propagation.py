@@ -22,19 +22,15 @@ the calls' responses from being evicted until that response is a success.
 
 import asyncio
 import inspect
-import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, wraps
 from types import CoroutineType
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from meshq.core.http.messages import IDEMPOTENT_METHODS, Headers, HttpRequest
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 MAX_TRACKED_CALLS = 100
@@ -193,7 +189,7 @@ class NestedCalls:
         call_hash, _, _ = key.partition("-")
         return call_hash in self._identical_call_counts
 
-    def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
+    def track_call(self, call: CoroutineType[Any, Any, Any]) -> None:
         """Register a call that the handler must await before it returns."""
         if len(self._calls_to_await) >= MAX_TRACKED_CALLS:
             self._calls_to_await = self._find_unawaited_calls()
@@ -213,7 +209,7 @@ class NestedCalls:
             names = ", ".join(f"mesh.{call.cr_code.co_name}(...)" for call in unawaited_calls[:3])
             raise TypeError(f"the handler did not await {names}, so nothing was sent")
 
-    def _find_unawaited_calls(self) -> "list[CoroutineType[Any, Any, Any]]":
+    def _find_unawaited_calls(self) -> list[CoroutineType[Any, Any, Any]]:
         return [call for call in self._calls_to_await if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
 
 
@@ -253,7 +249,7 @@ def use_context(context: HandlerContext) -> Iterator[None]:
         _current_context.reset(token)
 
 
-def call_in(context: HandlerContext, function: Callable[[], T]) -> T:
+def call_in[T](context: HandlerContext, function: Callable[[], T]) -> T:
     """Call `function` with `context` as the current one, also in a thread that has not inherited it."""
     token = _current_context.set(context)
     try:
@@ -262,7 +258,7 @@ def call_in(context: HandlerContext, function: Callable[[], T]) -> T:
         _current_context.reset(token)
 
 
-def must_be_awaited(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def must_be_awaited[**P, T](method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate an async method so that a handler fails if it calls the method without awaiting it."""
 
     @wraps(method)
@@ -274,7 +270,4 @@ def must_be_awaited(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, 
         return coroutine
 
     # Starlette's BackgroundTasks would otherwise call it in a thread, and never await the result.
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(call)
-    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]  # the equivalent marker of Python 3.11
-    return call
+    return inspect.markcoroutinefunction(call)

@@ -3,25 +3,18 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 from meshq.core.http.messages import HttpResponse, decode_header_value, get_header
 from meshq.core.http.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.errors import AppError
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar as DefaultedTypeVar
-
-    Body = DefaultedTypeVar("Body", default=Any)
-else:  # typing.TypeVar takes a default only from Python 3.13 on
-    Body = TypeVar("Body")
-
 INVALID_RESPONSE_STATUS = 502
 
 
 @dataclass(frozen=True)
-class Reply(Generic[Body]):
+class Reply[Body = Any]:
     """A response with its status and headers. A call returns one with `returns=Reply` or `returns=Reply[Order]`."""
 
     body: Body

@@ -5,15 +5,12 @@ import math
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from meshq.core.backoff import backoff_seconds
 from meshq.sdk.errors import Problem
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.upload import Upload
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +66,7 @@ class Retry:
         return None if remaining is not None and delay >= remaining else delay
 
 
-async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry, upload: Upload | None = None) -> T:
+async def call_with_retry[T](call: Callable[[float], Awaitable[T]], retry: Retry, upload: Upload | None = None) -> T:
     """Await `call` repeatedly until it succeeds or the retry policy is exhausted.
 
     Args:

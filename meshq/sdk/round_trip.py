@@ -54,7 +54,7 @@ def mark_fields_to_send(value: Any, *, all_defaults: bool = False) -> Any:
             return value
         items = [mark_fields_to_send(item, all_defaults=all_defaults) for item in value]
         build = getattr(value, "_make", type(value))  # a named tuple's constructor takes no iterable
-        return value if all(map(is_, items, value)) else build(items)
+        return value if all(map(is_, items, value, strict=True)) else build(items)
     if isinstance(value, Mapping):
         changes = _mark_members(value, all_defaults)
         return {**value, **changes} if changes else value

@@ -34,7 +34,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshq.core.http.messages import HttpResponse, not_found_response, problem_response
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.asgi import AsgiRequestCycle, GeneratorCollector, build_scope, is_wsgi, lifespan
 from meshq.sdk.errors import CallError
 from meshq.sdk.mesh import Mesh
@@ -170,7 +169,7 @@ class LinkServer:
         if not task.cancelled():
             task.result()
 
-    def _log_failure(self, task: "asyncio.Task[None]") -> None:
+    def _log_failure(self, task: asyncio.Task[None]) -> None:
         """Log the server task's exception immediately.
 
         `in_background` re-raises it only when its `async with` block ends, which may be much later.
@@ -341,9 +340,9 @@ async def declaring(service: MeshApplication) -> AsyncIterator[None]:
             await declare()
         else:
             try:
-                async with TimeLimit(DECLARATION_WAIT_SECONDS):
+                async with asyncio.timeout(DECLARATION_WAIT_SECONDS):
                     await declare()
-            except (TimeoutError, CallError):
+            except TimeoutError, CallError:
                 must_declare.set()
         task = asyncio.get_running_loop().create_task(keep_declared(), name=f"keep {service.name} declared")
         exit_stack.push_async_callback(cancel_and_wait, task)
@@ -354,7 +353,7 @@ async def _withdraw_routes(address: SidecarAddress) -> None:
     """Remove the route options that an earlier run of the app has left in the sidecar, if one is running."""
     link = LinkConnection(address, routes=_NO_ROUTES)
     with suppress(OSError, CallError):  # OSError includes TimeoutError
-        async with TimeLimit(DECLARATION_WAIT_SECONDS):
+        async with asyncio.timeout(DECLARATION_WAIT_SECONDS):
             await link.open()
         await link.close()
 

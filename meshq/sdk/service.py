@@ -19,7 +19,7 @@ from datetime import datetime
 from functools import partial
 from hmac import compare_digest
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self, TypeVar, overload
+from typing import Annotated, Any, Literal, Self, overload
 
 from fastapi import APIRouter, Depends, FastAPI, Request, Response, params
 from starlette.middleware.body_limit import MAX_BODY_SIZE_SCOPE_KEY
@@ -45,7 +45,7 @@ from meshq.sdk.endpoints import (
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
-from meshq.sdk.operation import In, Operation, Out, parse_operation
+from meshq.sdk.operation import Operation, parse_operation
 from meshq.sdk.raw_bodies import RAW_BODY_SCOPE_KEY
 from meshq.sdk.route_options import RouteRetry, RouteTimeout, parse_route_options, to_fastapi_options
 from meshq.sdk.streaming import MAX_BUFFERED_BYTES
@@ -59,7 +59,6 @@ from meshq.sdk.transport.temporary_files import MAX_TEMPORARY_FILE_BYTES
 
 logger = logging.getLogger(__name__)
 
-F = TypeVar("F", bound=Function)
 ModeName = Literal["shared", "broadcast", "ordered", "exclusive", "replay"]
 
 
@@ -137,7 +136,7 @@ class Service(FastAPI):
         super().include_router(router, **options)
         check_path_parameters(self.routes[-1:])
 
-    def post(
+    def post[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """Return a decorator that adds a POST route. The other route decorators take the same arguments.
@@ -164,31 +163,31 @@ class Service(FastAPI):
         """
         return super().post(path, **to_fastapi_options(timeout, retry, options))
 
-    def get(
+    def get[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """`FastAPI.get`, with the `timeout` and `retry` of `post`."""
         return super().get(path, **to_fastapi_options(timeout, retry, options))
 
-    def put(
+    def put[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """`FastAPI.put`, with the `timeout` and `retry` of `post`."""
         return super().put(path, **to_fastapi_options(timeout, retry, options))
 
-    def patch(
+    def patch[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """`FastAPI.patch`, with the `timeout` and `retry` of `post`."""
         return super().patch(path, **to_fastapi_options(timeout, retry, options))
 
-    def delete(
+    def delete[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """`FastAPI.delete`, with the `timeout` and `retry` of `post`."""
         return super().delete(path, **to_fastapi_options(timeout, retry, options))
 
-    def api_route(
+    def api_route[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
     ) -> Callable[[F], F]:
         """`FastAPI.api_route`, with the `timeout` and `retry` of `post`."""
@@ -207,9 +206,9 @@ class Service(FastAPI):
         super().add_api_route(path, endpoint, **to_fastapi_options(timeout, retry, options))
 
     @overload
-    def implement(self, operation: Operation[None, Out], **options: Any) -> BodylessHandlerDecorator[Out]: ...
+    def implement[Out](self, operation: Operation[None, Out], **options: Any) -> BodylessHandlerDecorator[Out]: ...
     @overload
-    def implement(self, operation: Operation[In, Out], **options: Any) -> HandlerDecorator[In, Out]: ...
+    def implement[In, Out](self, operation: Operation[In, Out], **options: Any) -> HandlerDecorator[In, Out]: ...
     def implement(self, operation: Operation[Any, Any], **options: Any) -> Any:
         """Return a decorator that adds a function as the handler of a typed operation.
 
@@ -239,14 +238,14 @@ class Service(FastAPI):
         response_model = build_response_model(operation.returns)
         options.setdefault("response_model_exclude_unset", response_model is not Any)
 
-        def register(function: F) -> F:
+        def register[F: Function](function: F) -> F:
             endpoint = build_operation_endpoint(operation, path, function)
             self.add_api_route(path, endpoint, methods=[method], response_model=response_model, **options)
             return function
 
         return register
 
-    def on(
+    def on[F: Function](
         self,
         event: str,
         *,
@@ -303,7 +302,7 @@ class Service(FastAPI):
 
         return register
 
-    def upgrade(self, event: str, old: int, new: int) -> Callable[[F], F]:
+    def upgrade[F: Function](self, event: str, old: int, new: int) -> Callable[[F], F]:
         """Return a decorator that registers a function to convert events to a newer major version.
 
         Converted events are passed to the handlers of the newer version. Upgrades can be chained. An exception in an

@@ -8,19 +8,17 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from meshq.core.errors import Code
 from meshq.core.http.messages import HttpResponse
 from meshq.core.http.streams import BodyStream, StreamOutcome
 from meshq.runtime.streams import StreamAbortedError, iterate_stream
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.transport.upload import Upload
 
-T = TypeVar("T")
-Decoder = Callable[[bytes], list[T]]
+type Decoder[T] = Callable[[bytes], list[T]]
 """Takes the next chunk of a body, or b"" at its end, and returns the items that are now complete."""
 
 MAX_BUFFERED_BYTES = 256 * 2**20
@@ -49,7 +47,7 @@ async def buffer_response(response: HttpResponse, timeout: float | None) -> Http
 
     async def read(max_bytes: int, max_seconds: float | None) -> None:
         try:
-            async with TimeLimit(max_seconds):
+            async with asyncio.timeout(max_seconds):
                 async for chunk in iterate_stream(stream):
                     body.write(chunk)
                     if max(body.tell(), stream.length or 0) > max_bytes:
@@ -210,19 +208,19 @@ class StreamedResponse:
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self.aiter_bytes()
 
-    def aiter_bytes(self) -> AsyncGenerator[bytes, None]:
+    def aiter_bytes(self) -> AsyncGenerator[bytes]:
         """Yield the body in chunks. Their boundaries need not be those that the app wrote."""
         return self._iterate(decode_bytes)
 
-    def aiter_text(self) -> AsyncGenerator[str, None]:
+    def aiter_text(self) -> AsyncGenerator[str]:
         """Yield the body in chunks, decoded as UTF-8. Invalid bytes become U+FFFD."""
         return self._iterate(create_text_decoder())
 
-    def aiter_lines(self) -> AsyncGenerator[str, None]:
+    def aiter_lines(self) -> AsyncGenerator[str]:
         """Yield the lines of a UTF-8 body, without their line endings."""
         return self._iterate(create_line_decoder())
 
-    def aiter_sse(self) -> AsyncGenerator[ServerSentEvent, None]:
+    def aiter_sse(self) -> AsyncGenerator[ServerSentEvent]:
         """Yield the server-sent events of a `text/event-stream` body. Unlike `EventSource`, this never reconnects."""
         return self._iterate(create_event_decoder())
 
@@ -251,7 +249,7 @@ class StreamedResponse:
         finally:
             partial_path.unlink(missing_ok=True)
 
-    async def _iterate(self, decode: Decoder[T]) -> AsyncGenerator[T, None]:
+    async def _iterate[T](self, decode: Decoder[T]) -> AsyncGenerator[T]:
         # Outside a `with` block, this iteration sends the request, and so must also close the response.
         must_close = self._is_unsent
         try:
@@ -266,7 +264,7 @@ class StreamedResponse:
     def _is_unsent(self) -> bool:
         return self._send is not None
 
-    async def _read(self, decode: Decoder[T]) -> list[T]:
+    async def _read[T](self, decode: Decoder[T]) -> list[T]:
         """Wait for at least one item and return all that are available, or an empty list at the end of the body."""
         if self._is_unsent:
             await self.__aenter__()

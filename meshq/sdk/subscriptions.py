@@ -27,7 +27,6 @@ from pydantic import BeforeValidator
 from meshq.core.subscriptions.model import EventPattern, SubscriptionMode
 from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.endpoints import Function, get_unbound_parameters, with_parameters
 from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
@@ -300,7 +299,7 @@ def _warn_about_unnamed_duplicates(subscriptions: Mapping[str, Subscription]) ->
 
 async def _delete_obsolete_subscriptions(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> None:
     try:
-        async with TimeLimit(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
+        async with asyncio.timeout(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
             # The sidecar outlives the application, and keeps the subscriptions of its earlier runs.
             for entry in await mesh.api_request("GET", "/v1/subscriptions"):
                 name = entry["name"]

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from meshq.core import names
@@ -48,8 +48,6 @@ REGISTRY_SCHEMES = (
 SECONDS_PER_DAY = 86_400
 MAX_PROBE_THRESHOLD = 2**31 - 1
 """The largest threshold that Kubernetes accepts in a probe, from which injection copies it."""
-
-Item = TypeVar("Item")
 
 
 class SettingRule(NamedTuple):
@@ -146,7 +144,7 @@ def _url_rule(schemes: tuple[str, ...], example: str) -> SettingRule:
     return SettingRule("text", parse_value)
 
 
-def _list_parser(parse: Callable[[str], Item], example: str) -> Callable[[Any], tuple[Item, ...]]:
+def _list_parser[Item](parse: Callable[[str], Item], example: str) -> Callable[[Any], tuple[Item, ...]]:
     """Return a parser for comma-separated text or a YAML list. Its error names every invalid item."""
 
     def parse_value(value: Any) -> tuple[Item, ...]:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from meshq.core.http.messages import HttpRequest, HttpResponse
 from meshq.core.http.streams import BodyStream
@@ -22,8 +22,6 @@ from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 from meshq.sdk.transport.upload import Upload
 from meshq.testing.virtual_time import MeshStalledError
-
-T = TypeVar("T")
 
 DISABLED_SWEEP_INTERVAL_SECONDS = 10.0**9
 """A sweep interval so long that the HTTP server never checks its timeouts.
@@ -61,7 +59,7 @@ class InMemoryTransport(asyncio.Transport):
     def get_protocol(self) -> Any:
         return self._protocol
 
-    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if data and not self._closing:  # like a socket, drop empty writes: some protocols treat them as EOF
             for start in range(0, len(data), SOCKET_BUFFER_BYTES):
                 self.peer.feed(bytes(data[start : start + SOCKET_BUFFER_BYTES]))
@@ -266,7 +264,7 @@ class RelayConnection:
         finally:
             stream.abort("the relay from the test's event loop has stopped")
 
-    async def _run_on_test_loop(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def _run_on_test_loop[T](self, function: Callable[[], Awaitable[T]]) -> T:
         # From this name, `VirtualTime` learns that the thread is waiting for the mesh, and not working.
         task_name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
@@ -291,7 +289,7 @@ class RelayConnection:
         """Do nothing: the connection on the test's event loop stays open."""
 
 
-async def _call(function: Callable[[], Awaitable[T]]) -> T:
+async def _call[T](function: Callable[[], Awaitable[T]]) -> T:
     """Wrap any awaitable in a coroutine, as `create_task` and `run_coroutine_threadsafe` require."""
     return await function()
 

@@ -10,7 +10,7 @@ import types
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 from unittest.mock import ANY
 
 from meshq.core.names import topic_name, validate_service_name
@@ -30,8 +30,6 @@ from meshq.sdk.transport.loop_thread import LoopThread
 from meshq.testing.instance import SIDECAR_HOST_SUFFIX, InjectedFailure, RunningInstance, SharedInfrastructure
 from meshq.testing.messages import DeadLetter, Message, build_dead_letter
 from meshq.testing.virtual_time import MeshStalledError, VirtualTime
-
-T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.01
 """Interval, in virtual time, between checks that a registry change has reached every sidecar."""
@@ -139,7 +137,7 @@ class TestMesh:
         self._sidecar_stack.callback(setattr, context_module, "time", context_module.time)
         context_module.time = types.SimpleNamespace(time=lambda: self.now)
 
-    async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_with_stall_detection[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, and fail if it stalls. For use in a task other than the one that opened this mesh.
 
         Raises:

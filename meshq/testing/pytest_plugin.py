@@ -17,12 +17,12 @@ import pytest
 if TYPE_CHECKING:
     from meshq.testing import SyncTestMesh, TestMesh
 
-_MESH_KEY: "pytest.StashKey[TestMesh]" = pytest.StashKey()
+_MESH_KEY: pytest.StashKey[TestMesh] = pytest.StashKey()
 """The stash key of a test's `TestMesh`. Set only for tests that use this plugin's `mesh` fixture."""
 
 
 @pytest.fixture
-def mesh(request: pytest.FixtureRequest) -> "TestMesh":
+def mesh(request: pytest.FixtureRequest) -> TestMesh:
     """Provide a `meshq.testing.TestMesh` to an async test.
 
     The mesh is open only while the test function runs, not in other fixtures. A fixture that serves an app must open
@@ -40,7 +40,7 @@ def mesh(request: pytest.FixtureRequest) -> "TestMesh":
 
 
 @pytest.fixture
-def sync_mesh() -> "Iterator[SyncTestMesh]":
+def sync_mesh() -> Iterator[SyncTestMesh]:
     """Provide an open `meshq.testing.SyncTestMesh` to a synchronous test."""
     from meshq.testing import SyncTestMesh
 
@@ -56,7 +56,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
         item.obj = _wrap_in_mesh(test_mesh, item.obj)
 
 
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> "bool | None":
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run an async test that uses the `mesh` fixture, if no async plugin has taken it over."""
     if _MESH_KEY not in pyfuncitem.stash or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
@@ -67,7 +67,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> "bool | None":
     return True
 
 
-def _wrap_in_mesh(test_mesh: "TestMesh", test: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_in_mesh(test_mesh: TestMesh, test: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(test)
     async def wrapper(*args: Any, **kwargs: Any) -> None:
         async with test_mesh:

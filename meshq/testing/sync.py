@@ -11,13 +11,11 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from meshq.sdk.sync import SyncMesh, make_blocking
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, LoopThread, get_running_loop_or_none
 from meshq.testing.mesh import TestMesh
-
-T = TypeVar("T")
 
 _is_in_mesh_task = ContextVar("meshq_in_test_mesh", default=False)
 """True in the tasks that `SyncTestMesh.run` starts on its event loop, and in the threads that those tasks start."""
@@ -78,7 +76,7 @@ class SyncTestMesh:
             for cleanup in self._cleanups:
                 cleanup()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the mesh's event loop, and return its result. Can be called from any thread.
 
         Raises:
@@ -129,7 +127,7 @@ class SyncTestMesh:
         with self._loop_state_changed:
             self._loop_state_changed.notify_all()
 
-    def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self.run(coroutine_factory())
 
     @property
@@ -170,5 +168,5 @@ class _TestLoopRunner(LoopThread):
         super().__init__()
         self._owner = owner
 
-    def run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self._owner.run(coroutine_factory())

@@ -24,7 +24,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 import anyio.to_thread
@@ -34,8 +34,6 @@ from meshq.sdk.context import Context
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, get_running_loop_or_none
 
-P = ParamSpec("P")
-T = TypeVar("T")
 ConnectFunction = Callable[[str, Any], Coroutine[Any, Any, Any]]
 """Opens an in-memory connection, given a host and a protocol, and returns its transport. May raise OSError."""
 
@@ -151,7 +149,7 @@ class VirtualTime:
             self._owner_task.uncancel()
         return exc_type is None or issubclass(exc_type, asyncio.CancelledError)
 
-    async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_with_stall_detection[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, and fail if it stalls. For use in a task other than the one that opened the mesh.
 
         Raises:
@@ -191,7 +189,7 @@ class VirtualTime:
                 await self._advance_to(due_time)
             await self._advance_to(target_time)
 
-    async def run_with_auto_advance(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_with_auto_advance[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, advancing the clock to the next timer whenever the event loop is idle."""
         with self._auto_advance(timeout=0):
             return await coroutine
@@ -326,7 +324,7 @@ class VirtualTime:
             self._periodic_timers.add(timer)
         return timer
 
-    def _is_periodic(self, task: "asyncio.Task[Any] | None") -> bool:
+    def _is_periodic(self, task: asyncio.Task[Any] | None) -> bool:
         name = "" if task is None else task.get_name()
         return name in self.periodic_task_names or name.startswith(STREAM_REPLAY_TASK_PREFIX)
 
@@ -338,7 +336,7 @@ class VirtualTime:
         protocol = factory()
         return await self._connect(host, protocol), protocol
 
-    def _run_in_thread(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+    def _run_in_thread[T](self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         run = asyncio.SelectorEventLoop.run_in_executor
         self._active_thread_count += 1
         future: asyncio.Future[T] = run(self._loop, executor or self._executor, function, *args)
@@ -358,7 +356,7 @@ class VirtualTime:
         self._active_thread_count -= 1
 
 
-def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+def run[**P, T](test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Decorate an async test function so that it runs on its own event loop, without a pytest plugin.
 
     Returns:

@@ -8,7 +8,8 @@ import re
 import demo
 from rich.terminal_theme import MONOKAI
 
-from tests.support.browser import ROOT, browser_page
+from tests.support import ROOT
+from tests.support.browser import browser_page
 
 STYLE = """<style>
 main { display: inline-block; padding: 20px; background: #14161b; color: #e6e6e6 }

@@ -9,7 +9,8 @@ from pathlib import Path
 from shutil import copytree, ignore_patterns
 from typing import TYPE_CHECKING
 
-from tests.support.browser import ROOT, browser_page
+from tests.support import ROOT
+from tests.support.browser import browser_page
 from tests.support.processes.dev_mesh import (
     DevProcess,
     free_port_block,
@@ -55,7 +56,7 @@ def _capture_job_pages() -> None:
             _save(page, "job")
 
 
-def _take_screenshots(dev: DevProcess, page: "Page") -> None:
+def _take_screenshots(dev: DevProcess, page: Page) -> None:
     page.goto(dev.control_url)
     page.wait_for_selector(".card")
     for number in range(3):
@@ -86,7 +87,7 @@ def _take_screenshots(dev: DevProcess, page: "Page") -> None:
     _save(page, "overview-dark")
 
 
-def _save(page: "Page", name: str) -> None:
+def _save(page: Page, name: str) -> None:
     page.screenshot(path=IMAGES_DIR / f"{name}.png")
     print(f"docs/images/{name}.png")
 

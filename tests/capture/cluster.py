@@ -14,7 +14,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import trustme
@@ -49,8 +49,6 @@ PASSTHROUGH_COUNTER_RULES = f"""
     add rule inet test output oif != lo meta priority 0:{SIDECAR_PRIORITY} tcp flags psh counter name passthrough
 """
 WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
-
-Result = TypeVar("Result")
 
 
 class Response(NamedTuple):
@@ -108,12 +106,12 @@ class Pod(Host):
 class Service(NamedTuple):
     """A Kubernetes Service with one meshed pod."""
 
-    cluster: "Cluster"
+    cluster: Cluster
     ip: str
     pod: Pod
     admits_direct_requests: bool
 
-    def compare(self, scenario: Callable[[Pod], Result], *, uses_mesh: bool = True) -> Result:
+    def compare[Result](self, scenario: Callable[[Pod], Result], *, uses_mesh: bool = True) -> Result:
         """Assert that `scenario` returns the same result in every client pod, and return it.
 
         Args:
@@ -130,7 +128,7 @@ class Service(NamedTuple):
         assert self._run(scenario, self.cluster.brokerless_client, uses_mesh=False) == expected
         return expected
 
-    def _run(self, scenario: Callable[[Pod], Result], client: Pod, *, uses_mesh: bool) -> Result:
+    def _run[Result](self, scenario: Callable[[Pod], Result], client: Pod, *, uses_mesh: bool) -> Result:
         delivered = self.pod.count_deliveries()
         passed = client.count_passthrough_packets()
         result = scenario(client)

@@ -11,13 +11,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.processes.dev_mesh import environment, meshq_command
 
 Object = dict[str, Any]
 """A Kubernetes object."""
-T = TypeVar("T")
 
 TIMEOUT_SECONDS = 600
 """The limit for commands and for changes that start pods. Generous, because a whole cluster may share two cores."""
@@ -125,7 +124,7 @@ def delete(*objects: Object) -> None:
         kubectl("delete", "--ignore-not-found", "--wait=false", "-f", "-", stdin=_to_list(objects))
 
 
-def wait_for(
+def wait_for[T](
     poll: Callable[[], T],
     description: str,
     accept: Callable[[T], object] = bool,

@@ -49,10 +49,10 @@ class Cluster:
     def qualify(self, service: str) -> str:
         return f"{service}.{self.namespace}" if self.namespace else service
 
-    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run `work` in the background. Its exception fails the run."""
 
-        def report_exception(task: "asyncio.Task[Any]") -> None:
+        def report_exception(task: asyncio.Task[Any]) -> None:
             if not task.cancelled() and (error := task.exception()):
                 self.harness.exceptions.append(error)
 
@@ -73,10 +73,10 @@ class Cluster:
         period.ended_at = self.history.now
         self.history.log(f"* {subject} ends")
 
-    def list_ready(self, *services: str) -> list["Member"]:
+    def list_ready(self, *services: str) -> list[Member]:
         return [member for each in self.deployments.values() if each.service in services for member in each.ready]
 
-    async def wait_for_ready(self, *services: str) -> list["Member"]:
+    async def wait_for_ready(self, *services: str) -> list[Member]:
         return self.list_ready(*services) or await self.harness.until(lambda: self.list_ready(*services))
 
 
@@ -84,12 +84,12 @@ class Cluster:
 class Member:
     """A running pod of a Deployment: `pod` is its sidecar and HTTP app, and `replica` is its record in the history."""
 
-    deployment: "Deployment"
+    deployment: Deployment
     replica: Replica
     pod: Pod
     grpc_app: GrpcApp
     ip: str
-    startup: "asyncio.Task[None]" = field(init=False)
+    startup: asyncio.Task[None] = field(init=False)
 
     async def start_app(self) -> None:
         await self.pod.app.start(self.ip)

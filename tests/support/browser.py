@@ -1,31 +1,25 @@
 """A real browser for dashboard tests: the installed Chromium, driven by Playwright."""
 
 import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from tests.support import ROOT
 from tests.support.servers.processes import ServerUnavailableError
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-PLAYWRIGHT_DIR = ROOT / ".venv" / "browser"
-"""Where `make need-browser` installs Playwright. It is separate because of its dependencies."""
 CHROMIUM_EXECUTABLES = ("chromium", "chromium-browser", "google-chrome")
 PAGE_TIMEOUT_MS = 60_000
 
 
 @contextmanager
-def browser_page(**options: Any) -> Iterator["Page"]:
+def browser_page(**options: Any) -> Iterator[Page]:
     """Open a page with these `new_page` options. Raises ServerUnavailableError if Chromium is not installed."""
     executable = next(filter(None, map(shutil.which, CHROMIUM_EXECUTABLES)), None)
     if executable is None:
         raise ServerUnavailableError("there is no Chromium here: `make need-browser` installs it")
-    if str(PLAYWRIGHT_DIR) not in sys.path:
-        sys.path.insert(0, str(PLAYWRIGHT_DIR))
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:
@@ -38,7 +32,7 @@ def browser_page(**options: Any) -> Iterator["Page"]:
             browser.close()
 
 
-def find_accessibility_violations(page: "Page") -> list[str]:
+def find_accessibility_violations(page: Page) -> list[str]:
     """Run axe-core on the page, and return a line for each element with a serious or critical finding."""
     from axe_playwright_python.sync_playwright import Axe
 

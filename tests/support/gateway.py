@@ -47,7 +47,7 @@ class RunningGateway:
     password_suffix = b""
     """Set this to give later replicas and services another broker password."""
 
-    def __init__(self, folder: Path, text: str, account: "ServiceAccount | None" = None, **overrides: str) -> None:
+    def __init__(self, folder: Path, text: str, account: ServiceAccount | None = None, **overrides: str) -> None:
         self.port = free_port()
         self.file = folder / "gateway.yaml"
         self.write_config(text)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshq.core.http.messages import HttpResponse, get_header
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
@@ -12,7 +12,6 @@ from meshq.http.http1.connection import Http1Connection
 from meshq.http.server import Limits, Server
 from meshq.interfaces import HttpExchange, HttpHandler
 
-T = TypeVar("T")
 WAIT_TIMEOUT_SECONDS = 60.0
 """Timeout for any wait in a test."""
 SHORT_TIMEOUT_LIMITS = Limits(
@@ -25,7 +24,7 @@ SHORT_TIMEOUT_LIMITS = Limits(
 )
 
 
-async def with_timeout(awaitable: Awaitable[T], seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
+async def with_timeout[T](awaitable: Awaitable[T], seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
     return await asyncio.wait_for(awaitable, seconds)
 
 

@@ -7,12 +7,10 @@ stuck. Only use it for code that runs entirely in this loop: threads and sockets
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from meshq.runtime.clock import ManualClock
 from tests.support.watchdog import Watchdog
-
-T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 600.0
 """Timeout for any wait in a test, in virtual time."""
@@ -55,7 +53,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._manual_clock.monotonic()
 
-    def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+    def run_in_executor[T](self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Run the function synchronously, because virtual time cannot wait for threads."""
         future = self.create_future()
         try:
@@ -65,7 +63,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
 
-def run(clock: ManualClock, scenario: Coroutine[Any, Any, T], idle: Callable[[], bool] = lambda: False) -> T:
+def run[T](clock: ManualClock, scenario: Coroutine[Any, Any, T], idle: Callable[[], bool] = lambda: False) -> T:
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, idle)) as runner:
         return runner.run(scenario)
 

@@ -130,7 +130,7 @@ def watch_test_meshes() -> None:
     mesh.VirtualTime = _WatchedTime
 
 
-def _list_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
+def _list_frames(task: asyncio.Task[Any] | None) -> list[FrameType]:
     """Return the frames of a suspended task, outermost first. `Task.get_stack` returns only that one."""
     frames = []
     coroutine: Any = task and task.get_coro()

@@ -77,7 +77,7 @@ class _ReplyConfig(NamedTuple):
 class EmbeddedBroker:
     """A `Broker` that is one client's connection to an `EmbeddedHub`."""
 
-    def __init__(self, hub: "EmbeddedHub", user: str) -> None:
+    def __init__(self, hub: EmbeddedHub, user: str) -> None:
         self.user = user
         self.secret = user.encode()[:64]  # broker and clients are one process, so this need not be secret
         self.max_message_bytes: int | None = hub.messages.max_message_bytes
@@ -230,7 +230,7 @@ class EmbeddedBroker:
         *,
         offset: int | str | None = None,
         in_order: bool = False,
-    ) -> "EmbeddedSubscription":
+    ) -> EmbeddedSubscription:
         """Start a consumer. `in_order` has no effect, because requeued messages always keep their positions."""
         if prefetch < 1:
             raise ValueError(f"prefetch must be at least 1, got {prefetch}")

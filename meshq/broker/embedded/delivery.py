@@ -124,7 +124,7 @@ class QueuedMessage:
 
     seq: int
     """A sequence number that increases in arrival order. In a stream, it is the record's offset."""
-    queue: "BaseQueue"
+    queue: BaseQueue
     publication: Publication
     user: str
     arrived_at: float
@@ -155,7 +155,7 @@ class EmbeddedDelivery:
     content_type = CONTENT_TYPE
     encoded_properties = bytes(2)  # AMQP's 16 property flags, all unset: only meshq publishes to this broker
 
-    def __init__(self, message: QueuedMessage, consumer: "ConsumerState", body: bytes) -> None:
+    def __init__(self, message: QueuedMessage, consumer: ConsumerState, body: bytes) -> None:
         publication = message.publication
         self.message = message
         self.consumer: ConsumerState | None = consumer
@@ -218,9 +218,9 @@ class ConsumerState:
     on_delivery: Callable[[Delivery], None]
     offset: Offset = "next"
     """The start position, if the consumer reads a stream."""
-    queue: "BaseQueue | None" = None
+    queue: BaseQueue | None = None
     """The consumed queue or stream. None until the queue exists, and after the consumer is cancelled."""
-    draining_from: "BaseQueue | None" = None
+    draining_from: BaseQueue | None = None
     """The single-active-consumer queue that waits for this cancelled consumer to settle its messages."""
     unsettled_deliveries: dict[int, EmbeddedDelivery] = field(default_factory=dict)
     held_seqs: set[int] = field(default_factory=set)
@@ -293,10 +293,10 @@ class QueueHooks(Protocol):
 
     def now(self) -> float: ...
     def mesh_ms(self) -> int: ...
-    def schedule_dispatch(self, queue: "BaseQueue") -> None:
+    def schedule_dispatch(self, queue: BaseQueue) -> None:
         """Dispatch the queue's messages in the next event loop iteration."""
 
-    def schedule_expiry(self, queue: "BaseQueue", when: float) -> None:
+    def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
         """Check the queue for expired messages at the monotonic time `when`, replacing any earlier schedule."""
 
     def read_body(self, message: QueuedMessage) -> bytes | None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import astuple
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -59,8 +59,6 @@ _SELECT_OFFSET_BY_TIME = (
 
 MAX_READ_BYTES = 4 * 1024 * 1024
 """Size limit for one read from a stream. The read ends with the first record that exceeds the limit."""
-
-T = TypeVar("T")
 
 
 class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
@@ -287,7 +285,7 @@ def _build_deletes(seq: int, unreferenced_body_id: int | None) -> list[Statement
     return statements
 
 
-def _decode(data: bytes, record_type: type[T]) -> T:
+def _decode[T](data: bytes, record_type: type[T]) -> T:
     """Decode a column. Invalid data raises `sqlite3.DatabaseError`, like any other corruption of the file."""
     try:
         return msgspec.msgpack.decode(data, type=record_type)

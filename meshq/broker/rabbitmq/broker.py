@@ -79,7 +79,7 @@ from meshq.interfaces import (
     QueueStats,
     ReplyHandler,
 )
-from meshq.runtime.tasks import BackgroundTasks, TimeLimit, call_logging_errors, resolve_future, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks, call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +157,7 @@ class ReplyQueue:
             return
         bindings = call_key_topology(self.routing_key, self._bound_keys)
         with suppress(ChannelClosedError, TimeoutError):
-            async with TimeLimit(UNBIND_TIMEOUT_SECONDS):
+            async with asyncio.timeout(UNBIND_TIMEOUT_SECONDS):
                 await TopologyDeclarer(connection, user).unbind_all(bindings)
             await asyncio.sleep(IN_TRANSIT_SECONDS)
 

@@ -88,7 +88,7 @@ class QueueBrowser:
         batch.deliveries = []  # an unreleased batch must not keep the bodies in memory
         return BrowseResult(deliveries, remaining_count, partial(self._release, batch))
 
-    async def _release(self, batch: "_BrowsedBatch") -> None:
+    async def _release(self, batch: _BrowsedBatch) -> None:
         """Return a batch to the queue by closing the channel, or by nacks if other readers keep it open too long."""
         batch.is_released = True
         async with self._lock:
@@ -98,7 +98,7 @@ class QueueBrowser:
                     asyncio.get_running_loop().call_later(RELEASE_DELAY_SECONDS, self._requeue, batch)
                 await self._close_if_unused()
 
-    def _requeue(self, batch: "_BrowsedBatch") -> None:
+    def _requeue(self, batch: _BrowsedBatch) -> None:
         if self._browse_channel is not None:  # otherwise the channel is closing, which requeues everything in order
             batch.requeue_unsettled()
 
@@ -112,7 +112,7 @@ class QueueBrowser:
 class _BrowsedBatch:
     """The messages fetched by one `browse` call."""
 
-    def __init__(self, browse_channel: "_BrowseChannel") -> None:
+    def __init__(self, browse_channel: _BrowseChannel) -> None:
         self.deliveries: list[AmqpDelivery] = []
         self.unsettled_tags: dict[int, None] = {}
         """The unsettled delivery tags in order, including those of messages beyond `MAX_BROWSE_BYTES`."""

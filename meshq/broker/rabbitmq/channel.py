@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pika.exceptions
 from pika.channel import Channel as PikaChannel
@@ -16,9 +16,7 @@ from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.confirm_timeout import MAX_CONFIRM_TIMEOUT_SECONDS
 from meshq.broker.rabbitmq.connection import FastConnection, forget_consumers
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.runtime.tasks import TimeLimit, call_logging_errors, noop, resolve_future
-
-T = TypeVar("T")
+from meshq.runtime.tasks import call_logging_errors, noop, resolve_future
 
 OPERATION_TIMEOUT_SECONDS = 15.0
 """Timeout of a channel operation, in seconds. Declaring a quorum queue can be slow: a majority of its members must
@@ -58,7 +56,7 @@ class Channel:
         pika_channel.add_on_close_callback(self._on_close)
 
     @classmethod
-    async def open(cls, connection: FastConnection) -> "Channel":
+    async def open(cls, connection: FastConnection) -> Channel:
         """Open a new channel on `connection`."""
         open_future: asyncio.Future[PikaChannel] = asyncio.get_running_loop().create_future()
         try:
@@ -100,8 +98,8 @@ class Channel:
             forget_consumers(self.pika_channel)
             self.pika_channel.close()
 
-    async def _wait(self, future: "asyncio.Future[T]") -> T:
-        async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
+    async def _wait[T](self, future: asyncio.Future[T]) -> T:
+        async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
             await asyncio.wait((future, self.close_future), return_when=asyncio.FIRST_COMPLETED)
         if future.done():
             return future.result()
@@ -158,7 +156,7 @@ class ConfirmedChannel:
     @classmethod
     async def open(
         cls, connection: FastConnection, on_confirm: ConfirmedMessagesCallback, on_closed_by_broker: Callable[[], None]
-    ) -> "ConfirmedChannel":
+    ) -> ConfirmedChannel:
         """Open a channel and enable publisher confirms. May raise `ChannelClosedError` or `TimeoutError`."""
         channel = await Channel.open(connection)
         channel.on_closed_by_broker = on_closed_by_broker

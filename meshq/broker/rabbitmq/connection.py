@@ -67,7 +67,7 @@ class _PartialMessage:
 class _PikaProtocolAdapter(asyncio.Protocol):
     """Adapts the event loop's transport to the interface that pika expects."""
 
-    def __init__(self, connection: "FastConnection") -> None:
+    def __init__(self, connection: FastConnection) -> None:
         self._connection = connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -100,7 +100,7 @@ class _Heartbeat(HeartbeatChecker):
     of elapsed time, avoids a false timeout after this process was itself suspended.
     """
 
-    def __init__(self, connection: "FastConnection") -> None:
+    def __init__(self, connection: FastConnection) -> None:
         self._socket = cast(asyncio.Transport, connection._transport).get_extra_info("socket")
         super().__init__(connection, FROZEN_BROKER_SECONDS)
 
@@ -153,7 +153,7 @@ class FastConnection(AsyncioConnection):
         )
 
     @classmethod
-    async def open(cls, parameters: pika.ConnectionParameters) -> "FastConnection":
+    async def open(cls, parameters: pika.ConnectionParameters) -> FastConnection:
         """Try the host's addresses in order, and log in on the first that accepts the connection.
 
         A failed or cancelled attempt leaves no open socket.
@@ -184,7 +184,7 @@ class FastConnection(AsyncioConnection):
             self.abort()
             raise
 
-    async def _log_in(self, transport: asyncio.Transport) -> "FastConnection":
+    async def _log_in(self, transport: asyncio.Transport) -> FastConnection:
         try:
             if options := self.params.ssl_options:
                 protocol = _PikaProtocolAdapter(self)

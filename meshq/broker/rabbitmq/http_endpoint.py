@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from http import HTTPStatus
-from typing import TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from meshq.broker.rabbitmq import url as amqp_url
@@ -31,10 +30,8 @@ MAX_ERROR_BODY_BYTES = 1000
 """Maximum number of bytes read from the body of an error response."""
 SUCCESS_STATUSES = range(200, 300)
 
-T = TypeVar("T")
 
-
-async def run_in_daemon_thread(func: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](func: Callable[[], T]) -> T:
     """Run `func` in a daemon thread and return its result.
 
     Unlike with `asyncio.to_thread`, a request to an unresponsive node does not delay the exit of the process.

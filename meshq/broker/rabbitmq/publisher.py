@@ -120,7 +120,7 @@ class AmqpPublisher:
         clock: Clock,
         on_unroutable: Callable[[str], None],
         on_unconfirmed: Callable[[str], None],
-        external_publisher: "ExternalPublisher | None" = None,
+        external_publisher: ExternalPublisher | None = None,
     ) -> None:
         self._user = user
         self._app_id = app_id

@@ -27,7 +27,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
@@ -42,8 +42,6 @@ from meshq.core.protocol.declarations import (
 )
 from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX
 from meshq.interfaces import BrokerUnavailableError, QueueStats
-
-T = TypeVar("T")
 
 NOT_FOUND = 404
 ACCESS_REFUSED = 403
@@ -212,7 +210,7 @@ class TopologyDeclarer:
             endpoints = {"exchange": source, "queue": destination}
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
-    async def _declare_passively(
+    async def _declare_passively[T](
         self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T
     ) -> T | None:
         """Run a passive declaration of the named queue or exchange.

@@ -350,5 +350,5 @@ def unpack_publication(content: bytes) -> Publication | None:
     """Decode a publication, or return None if it is invalid. Fields from newer versions are ignored."""
     try:
         return _decoder.decode(content)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None

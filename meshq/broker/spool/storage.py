@@ -17,13 +17,12 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshq.runtime.lock import StorageUnavailableError
 from meshq.runtime.sqlite import CommitCallback, prepare_database
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 MAX_SKIPPED_ROWS = 10_000
 """Maximum number of row numbers to skip while searching for the next readable row after a corrupt one."""
@@ -85,7 +84,7 @@ class SpoolChanges:
         """The numbers of the rows to delete."""
         return [number for number, positions in self.remaining_positions.items() if not positions]
 
-    def merge_for_retry(self, newer: "SpoolChanges") -> "SpoolChanges":
+    def merge_for_retry(self, newer: SpoolChanges) -> SpoolChanges:
         """Combine this failed transaction with the next. Its removals are retried, but its new rows are rejected."""
         callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
         return SpoolChanges(
@@ -214,7 +213,7 @@ class SpoolFile:
         self._db.execute(f"PRAGMA journal_size_limit = {self._wal_limit_bytes}")
         return self._db
 
-    def _run_with_repair(self, operation: Callable[[], T]) -> T:
+    def _run_with_repair[T](self, operation: Callable[[], T]) -> T:
         """Run `operation`. If it fails because the file is corrupt, repair the file and run it again."""
         try:
             return operation()

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
 from meshq import __version__
@@ -32,12 +32,11 @@ from meshq.sdk.transport.upload import Upload
 if TYPE_CHECKING:
     from meshq.control.api.application import ControlApplication
 
-T = TypeVar("T")
 
 SERVER_SHUTDOWN_TIMEOUT_SECONDS = 0.5
 
 
-def _run_interruptibly(runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
+def _run_interruptibly[T](runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         return runner.run(coroutine)
     except asyncio.CancelledError:
@@ -80,7 +79,7 @@ class DirectClient:
         return mesh
 
     @cached_property
-    def _api(self) -> "ControlApplication":
+    def _api(self) -> ControlApplication:
         """The control API. Imported lazily, because FastAPI loads slowly and `call` and `publish` do not need it."""
         from meshq.control.api.application import ControlApplication
 

@@ -219,7 +219,7 @@ class ControlApiClient:
     @contextmanager
     def open_response(
         self, request: HttpRequest, timeout: float, upload: LargeBody | None = None, *, is_call: bool = False
-    ) -> "Iterator[http.client.HTTPResponse]":
+    ) -> Iterator[http.client.HTTPResponse]:
         """Send the request and yield the response with its body unread.
 
         `timeout` applies to each socket operation, except for an upload and for the response body of a call. The mesh
@@ -254,18 +254,18 @@ class ControlApiClient:
             raise ConnectionFailedError(f"{self.api_name} cannot be reached ({message}): is it running?") from error
 
 
-def _get_head(response: "http.client.HTTPResponse") -> HttpResponse:
+def _get_head(response: http.client.HTTPResponse) -> HttpResponse:
     headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in response.getheaders()]
     return HttpResponse(response.status, headers)
 
 
-def _read_chunks(response: "http.client.HTTPResponse") -> Iterator[bytes]:
+def _read_chunks(response: http.client.HTTPResponse) -> Iterator[bytes]:
     import http.client
 
     try:
         while chunk := response.read1(READ_BYTES):
             yield chunk
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         is_complete = False
     else:
         is_complete = not response.length  # `read1` does not check Content-Length
@@ -284,7 +284,7 @@ def _encode_body(upload: LargeBody) -> Iterator[bytes]:
 
 
 @contextmanager
-def _uploading(connection: "http.client.HTTPConnection", upload: LargeBody) -> Iterator[None]:
+def _uploading(connection: http.client.HTTPConnection, upload: LargeBody) -> Iterator[None]:
     """End the request's headers, and send its body from a thread, because the app may respond while it reads.
 
     The body is sent only after 100 Continue. If it were sent while the call is still queued, the unread data would

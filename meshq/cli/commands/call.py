@@ -247,6 +247,6 @@ def _exit_with_problem(response: HttpResponse) -> NoReturn:
     """Print the `detail` of a meshq error response, and exit with code 1."""
     try:
         detail = str(json.loads(response.body)["detail"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         detail = f"the mesh returned status {response.status}"
     exit_with_error(EXIT_FAILURE, f"{detail} ({get_error_code(response) or response.status})")

@@ -124,7 +124,7 @@ def _has_any_server_url() -> bool:
 
 
 def _run_checks(
-    control: str | None, mesh_size: "MeshSize", profile: Profile | None, plan: "InjectionPlan", *, pre: bool
+    control: str | None, mesh_size: MeshSize, profile: Profile | None, plan: InjectionPlan, *, pre: bool
 ) -> dict[str, list[Finding]]:
     """Run the checks that apply, and return their findings by heading. A running mesh's size replaces `mesh_size`."""
     findings_by_group: dict[str, list[Finding]] = {}
@@ -169,7 +169,7 @@ def _run_checks(
     return findings_by_group
 
 
-def _check_bundled_broker(mesh_size: "MeshSize", profile: Profile | None) -> Finding:
+def _check_bundled_broker(mesh_size: MeshSize, profile: Profile | None) -> Finding:
     from meshq.control.checks.mesh import check_broker_memory
     from meshq.kube.install import read_broker_watermarks
 
@@ -177,7 +177,7 @@ def _check_bundled_broker(mesh_size: "MeshSize", profile: Profile | None) -> Fin
     return check_broker_memory(mesh_size, node_count=len(watermarks), watermark_bytes=min(watermarks))
 
 
-def _check_cluster(context: str, plan: "InjectionPlan", *, pre: bool) -> list[Finding]:
+def _check_cluster(context: str, plan: InjectionPlan, *, pre: bool) -> list[Finding]:
     from meshq.cli.checks import cluster as cluster_checks
     from meshq.cli.clients.kubectl import Kubectl
 
@@ -216,7 +216,7 @@ def _find_dev_registry(control: str | None) -> str:
     return run_info.registry if run_info else ""
 
 
-def _check_mesh(control: str | None, context: str) -> "tuple[dict[str, list[Finding]], MeshSize]":
+def _check_mesh(control: str | None, context: str) -> tuple[dict[str, list[Finding]], MeshSize]:
     """Return the running mesh's findings by heading, and its size. `context` is that of its cluster, or "".
 
     Capture is the transparent redirection of a pod's outgoing connections to its sidecar.

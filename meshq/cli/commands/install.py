@@ -331,14 +331,14 @@ def uninject(file: FileArgument) -> None:
     _transform_file(file, remove_sidecars)
 
 
-def _build_sidecar_options(image: str | None, use_regular_container: bool, capture: bool) -> "SidecarDefaults":
+def _build_sidecar_options(image: str | None, use_regular_container: bool, capture: bool) -> SidecarDefaults:
     from meshq.kube.injection.pod import SidecarDefaults
 
     options = SidecarDefaults(native=not use_regular_container, installs_capture_rules=capture)
     return options if image is None else options._replace(image=image)
 
 
-def _transform_file(file: str, transform: "Callable[[str], InjectionResult]") -> None:
+def _transform_file(file: str, transform: Callable[[str], InjectionResult]) -> None:
     from meshq.kube.injection.manifest import InvalidYamlError
 
     try:

@@ -261,7 +261,7 @@ def _format_remaining_pause(subject: str, pause: dict[str, Any], name: str) -> s
 
 
 def _wait_for_drain(
-    mesh_client: client.MeshClient, initial_status: dict[str, Any], timeout: float, clock: "Clock"
+    mesh_client: client.MeshClient, initial_status: dict[str, Any], timeout: float, clock: Clock
 ) -> str:
     """Wait until a new heartbeat shows that the instance is draining and has no messages in flight.
 

@@ -97,7 +97,7 @@ def render(
         _print_cluster_resources(policy, password_deriver, control_namespace, shared_login)
 
 
-def _print_broker_definitions(policy: "AccessPolicy", password_deriver: "PasswordDeriver") -> None:
+def _print_broker_definitions(policy: AccessPolicy, password_deriver: PasswordDeriver) -> None:
     """Print definitions that include every exchange that they restrict. An import skips those that exist.
 
     RabbitMQ imports ordinary permissions before topic permissions, and rejects the latter for a missing exchange. That
@@ -116,7 +116,7 @@ def _print_broker_definitions(policy: "AccessPolicy", password_deriver: "Passwor
 
 
 def _print_cluster_resources(
-    policy: "AccessPolicy", password_deriver: "PasswordDeriver", control_namespace: str, shared_login: str
+    policy: AccessPolicy, password_deriver: PasswordDeriver, control_namespace: str, shared_login: str
 ) -> None:
     from meshq.kube.access.policy import build_cluster_resources
     from meshq.runtime.tls import read_ca_certificates
@@ -201,7 +201,7 @@ def apply(
 
 
 @contextmanager
-def _plan_changes(file: str) -> "Iterator[AccessChanges]":
+def _plan_changes(file: str) -> Iterator[AccessChanges]:
     """Yield the changes that the policy file requires. Exit with code 69 if RabbitMQ or Redis is unreachable."""
     from meshq.broker.rabbitmq.administration import MissingExchangeError
     from meshq.cli.clients.admin import AccessChanges, ServerAdmin
@@ -215,7 +215,7 @@ def _plan_changes(file: str) -> "Iterator[AccessChanges]":
         exit_with_error(EXIT_UNREACHABLE, str(error))
 
 
-def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
+def _load_policy(file: str) -> tuple[AccessPolicy, PasswordDeriver]:
     from meshq.kube.access.policy import PasswordDeriver
     from meshq.policies.access_policy import parse_access_policy
     from meshq.settings.control import parse_secrets

@@ -319,7 +319,7 @@ def clear(
         typer.echo(f"the route policy of {target} was removed")
 
 
-def _check_file(file: str, document: "YamlDocument", merged_policy: dict[str, Any]) -> None:
+def _check_file(file: str, document: YamlDocument, merged_policy: dict[str, Any]) -> None:
     """Exit if the file's part of a policy is invalid. The control API receives JSON, and cannot report line numbers."""
     from meshq.policies.route_policy import RoutePolicy
     from meshq.settings import InvalidSettingsError

@@ -306,7 +306,7 @@ def _split_policy_option(text: str) -> dict[str, Any]:
     return settings
 
 
-def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
+def _read_traces(files: list[Path], policy: str | None) -> list[Trace]:
     from meshq.policies.scaling_policy import parse_text_settings
     from meshq.scaling.simulate.traces import InvalidTraceError, read_trace
 

@@ -121,7 +121,7 @@ def _restart_app(name: str, file: Path) -> None:
         exit_with_error(EXIT_FAILURE, *errors)
 
 
-def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
+def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> Plan:
     from meshq.dev import checks, meshfile
     from meshq.dev.plan import add_python_to_path, make_plan
     from meshq.settings import InvalidSettingsError
@@ -144,7 +144,7 @@ def _load_plan(file: Path, broker: str | None, registry: str | None, control_por
     return plan
 
 
-def _print_plan(plan: "Plan", file: Path) -> None:
+def _print_plan(plan: Plan, file: Path) -> None:
     from meshq.dev import banner
 
     for line in (*banner.format_table(plan), *banner.format_gateway(plan)):
@@ -276,7 +276,7 @@ def gateway(
     sys.exit(run(settings, create_gateway, "meshq gateway"))
 
 
-def _load_gateway_config(file: Path) -> "LoadedConfig":
+def _load_gateway_config(file: Path) -> LoadedConfig:
     """Read and validate a gateway configuration and the files that it names. Exit with code 64 if one is invalid."""
     with require_cli_extra("meshq gateway"):
         from meshq.gateway.app import load_valid_config
@@ -285,7 +285,7 @@ def _load_gateway_config(file: Path) -> "LoadedConfig":
         return load_valid_config(file)
 
 
-def _load_service_account() -> "ServiceAccount":
+def _load_service_account() -> ServiceAccount:
     """Load the pod's Kubernetes service account. Raise `KubernetesApiError` if that fails."""
     try:
         from meshq.kube.api.client import load_service_account

@@ -320,7 +320,7 @@ def get_table_width(output: OutputFormat) -> int | None:
     return None
 
 
-def render_table(table: Table, width: int | None = None) -> "Text":
+def render_table(table: Table, width: int | None = None) -> Text:
     """Render a table, with every column and one line per row if `width` is None.
 
     Otherwise, optional columns are dropped until the table fits, and a last line lists them. Any other column that does
@@ -339,7 +339,7 @@ def render_table(table: Table, width: int | None = None) -> "Text":
     return Text("\n").join(lines)
 
 
-def _render_lines(columns: Sequence[Column], width: int) -> Iterator["Text"]:
+def _render_lines(columns: Sequence[Column], width: int) -> Iterator[Text]:
     from rich.text import Text
 
     widths = _lay_out_columns(columns, width)
@@ -380,7 +380,7 @@ def _can_wrap(column: Column, width: int) -> bool:
     return width >= MIN_WRAPPED_WIDTH and all(len(word) <= width for word in words)
 
 
-def _join_cells(cells: Sequence[Cell], columns: Sequence[Column], widths: Sequence[int]) -> "Text":
+def _join_cells(cells: Sequence[Cell], columns: Sequence[Column], widths: Sequence[int]) -> Text:
     from rich.text import Text
 
     parts = []
@@ -404,7 +404,7 @@ def _wrap(text: str, width: int, prefix: str = "") -> list[str]:
     )
 
 
-def _create_console() -> "Console":
+def _create_console() -> Console:
     """Create a console that never wraps rows, so that a pipe receives whole lines."""
     from rich.console import Console
 

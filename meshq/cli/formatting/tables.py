@@ -78,7 +78,7 @@ class Table(NamedTuple):
         cells_by_column = [column.cells for column in self.columns]
         return list(zip(*cells_by_column, strict=True))
 
-    def fit(self, width: int) -> "Table":
+    def fit(self, width: int) -> Table:
         """Return the table without as many of its optional columns as necessary to fit `width` characters.
 
         The NOTE column does not count, because a note that does not fit is printed below its row.

@@ -8,6 +8,7 @@ its calls are rejected instead, for example because passing through would bypass
 Services from the registry's capture tables, which describe the ports and callers of one namespace each.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -21,7 +22,6 @@ from meshq.core.traffic.capture import find_mesh_only_reason
 from meshq.interfaces import RegistryUnavailableError
 from meshq.kube.api.errors import KubernetesApiError
 from meshq.runtime.clock import SystemClock
-from meshq.runtime.tasks import TimeLimit
 from meshq.settings import InvalidSettingsError
 from meshq.settings.servers import load_server_settings, tls_files
 
@@ -95,7 +95,7 @@ async def _read_snapshot(environment: Mapping[str, str]) -> Snapshot:
     settings = load_server_settings(environment, extra_errors=[])
     registry = backends.create_registry(settings.registry_url, settings.mesh, SystemClock(), tls_files(environment))
     try:
-        async with TimeLimit(REGISTRY_TIMEOUT_SECONDS):
+        async with asyncio.timeout(REGISTRY_TIMEOUT_SECONDS):
             return await registry.snapshot()
     finally:
         await registry.close()

@@ -9,7 +9,7 @@ from meshq.core.parsing.units import pluralize
 from meshq.core.registry.peer_problems import PeerProblem
 
 _HINTS: Mapping[str, str] = {
-    PeerProblem.UNSUPPORTED: "the sidecar needs Python 3.13 or later: upgrade Python, or use meshq's image",
+    PeerProblem.UNSUPPORTED: "the sidecar's TLS library lacks pre-shared keys: use meshq's image",
     PeerProblem.PORT_UNAVAILABLE: (
         "the sidecar cannot listen on its peer port: set MESHQ_PEER_PORT (the annotation meshq.io/peer-port) to a free port"
     ),

@@ -113,7 +113,7 @@ def parse_since(text: str, now_ms: int) -> int:
         if timestamp.tzinfo is None:
             timestamp = timestamp.replace(tzinfo=UTC)
         return int(timestamp.timestamp() * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(
             f"{text[:40]!r} is neither an age (30m, 2h, 1d) nor a timestamp such as 2026-11-01T10:00:00Z"
         ) from None

@@ -75,7 +75,7 @@ class TraceCollector:
             message_id = job.id
         except NotFoundError:
             pass  # it may be a call or an event
-        except (StoreUnavailableError, UnavailableError):
+        except StoreUnavailableError, UnavailableError:
             is_history_unavailable = True
         search = await self._collect_steps(message_id)
         if is_history_unavailable:

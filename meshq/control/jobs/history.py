@@ -69,7 +69,7 @@ class JobHistoryTrimmer:
                 if epoch not in ("", snapshot.epoch):
                     await self._open_gaps(snapshot.services, delay_seconds=0)  # even if the broker is unavailable
                     await self._open_gaps(snapshot.services, await self._fetch_longest_delay())
-            except (BrokerUnavailableError, StoreUnavailableError):
+            except BrokerUnavailableError, StoreUnavailableError:
                 continue
             epoch = snapshot.epoch
 

@@ -361,7 +361,7 @@ def _get_retry_after(response: HttpResponse, now_ms: int) -> int | None:
 
     try:
         retry_at = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):  # OverflowError: the year is out of range
+    except ValueError, OverflowError:  # OverflowError: the year is out of range
         return None
     if retry_at.tzinfo is None:
         retry_at = retry_at.replace(tzinfo=UTC)

@@ -35,7 +35,7 @@ class PathOptions(NamedTuple):
     """The time that the app has for a message, in seconds."""
     retry: RetryPolicy | None = None
 
-    def with_defaults(self, defaults: "PathOptions") -> "PathOptions":
+    def with_defaults(self, defaults: PathOptions) -> PathOptions:
         return PathOptions(self.timeout or defaults.timeout, self.retry or defaults.retry)
 
 

@@ -81,7 +81,7 @@ def get_jwt_subject(token: bytes) -> bytes | None:
         # A JWT is `header.claims.signature` in unpadded Base64. The decoder ignores surplus padding.
         claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
         return json.dumps([claims.get("iss"), claims["sub"]]).encode()
-    except (ValueError, LookupError, AttributeError, RecursionError):
+    except ValueError, LookupError, AttributeError, RecursionError:
         return None
 
 

@@ -43,7 +43,7 @@ class ConsumerTimeoutScope(Enum):
     CONSUMER = auto()  # for any queue
 
     @classmethod
-    def of_rabbitmq(cls, version: tuple[int, ...]) -> "ConsumerTimeoutScope":
+    def of_rabbitmq(cls, version: tuple[int, ...]) -> ConsumerTimeoutScope:
         if version >= (4, 3):
             return cls.CONSUMER
         return cls.QUEUE if version >= (3, 12) else cls.BROKER

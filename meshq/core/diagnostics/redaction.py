@@ -71,7 +71,7 @@ def redact_body(headers: Headers, body: bytes | None) -> str | None:
         return None
     try:
         redacted_json = json.dumps(_redact_json(json.loads(text)), ensure_ascii=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None if "\0" in text else redact_text(text)
     # A JSON escape may produce a lone surrogate, which UTF-8 cannot encode.
     return redacted_json.encode(errors="backslashreplace").decode()

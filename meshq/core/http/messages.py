@@ -18,7 +18,7 @@ import re
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import lru_cache
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshq.core.http.grpc import Status, find_status
 from meshq.core.http.streams import BodyStream
@@ -103,10 +103,7 @@ class HttpResponse(NamedTuple):
         return self.status if grpc_status is None else grpc_status.http_status
 
 
-ConnectionT = TypeVar("ConnectionT")
-
-
-class BaseHttpExchange(Generic[ConnectionT]):
+class BaseHttpExchange[ConnectionT]:
     """The base implementation of `meshq.interfaces.HttpExchange` for HTTP/1, HTTP/2 and the link.
 
     Each subclass sets `request`, `_connection` and `_disconnect_callback`, and implements `respond`. Only HTTP/1
@@ -370,7 +367,7 @@ _TRACEPARENT_REGEX = re.compile(
 )
 
 
-# What `split_headers` does with a header. An Enum would be several times slower on Python 3.11.
+# What `split_headers` does with a header. Looking up an Enum member would take twice as long.
 _ACTION_FORWARD = 0
 _ACTION_INSPECT = 1
 _ACTION_STRIP = 2

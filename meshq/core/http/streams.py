@@ -134,7 +134,7 @@ class BodyStream:
     @classmethod
     def from_bytes(
         cls, body: bytes, trailers: Sequence[tuple[bytes, bytes]] = (), *, is_whole: bool = False
-    ) -> "BodyStream":
+    ) -> BodyStream:
         """Return a stream that already holds the complete `body`."""
         stream = cls(None if trailers else len(body))  # in HTTP/1.1, trailers cannot follow a Content-Length
         stream.is_whole = is_whole
@@ -177,7 +177,7 @@ class BodyStream:
             return status
         return Status.UNKNOWN if self.outcome is StreamOutcome.COMPLETED else Status.CANCELLED
 
-    def add_done_callback(self, callback: "Callable[[BodyStream], object]") -> None:
+    def add_done_callback(self, callback: Callable[[BodyStream], object]) -> None:
         """Call `callback` with the stream once `outcome` is set, immediately if it already is."""
         if self.outcome is None:
             self._done_callbacks.append(callback)

@@ -64,7 +64,7 @@ def _read_error_text(response: HttpResponse) -> str:
     text = response.body[:MAX_PARSED_ERROR_BYTES].decode(errors="replace")
     try:
         body = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     if isinstance(body, dict) and isinstance(body.get("error"), dict):
         body = body["error"]

@@ -78,7 +78,7 @@ def encode_body(value: object) -> bytes:
     _check_limits(value, MAX_BODY_DEPTH)
     try:
         return _encode_json(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError("a schedule's body must be JSON: put values such as dates in quotes") from None
 
 

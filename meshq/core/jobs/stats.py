@@ -59,7 +59,7 @@ class JobStats:
         if record.is_finished and last.number and last.outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED):
             add_sample(self.duration, (last.ended_ms - last.started_ms) / 1000)
 
-    def merge(self, other: "JobStats") -> None:
+    def merge(self, other: JobStats) -> None:
         self.states.update(other.states)
         for histogram, other_histogram in ((self.wait, other.wait), (self.duration, other.duration)):
             for bucket, count in other_histogram.items():

@@ -107,7 +107,7 @@ class Acquire(_MessageCommand, frozen=True, kw_only=True):
     due_ms: int = 0
     """As in the job's `Accept`, which may be late, or may have found no room."""
 
-    def to_report(self) -> "Report":
+    def to_report(self) -> Report:
         """Return the report that this command's attempt is running."""
         return Report(
             state=JobState.RUNNING,

@@ -50,7 +50,7 @@ def parse_timestamp(text: str) -> datetime:
     if _TIMESTAMP.fullmatch(text) is not None:
         try:
             return datetime.fromisoformat(text.upper()).astimezone(UTC)
-        except (ValueError, OverflowError):  # the 30th of February, the year 0
+        except ValueError, OverflowError:  # the 30th of February, the year 0
             pass
     raise ValueError(f"{text[:40]!r} is not a time such as 2026-11-01T00:00:00Z (RFC 3339)")
 

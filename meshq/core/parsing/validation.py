@@ -1,9 +1,7 @@
 """Validates hand-written YAML or JSON mappings, collecting all errors instead of stopping at the first."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 class MappingValidationError(ValueError):
@@ -32,7 +30,7 @@ class MappingReader:
         self._mapping = raw_mapping
         self.errors = [(abbreviate(key), _unknown_key_message(key, keys)) for key in raw_mapping if key not in keys]
 
-    def get(self, key: str, parse: Callable[[Any], _T], default: _T) -> _T:
+    def get[T](self, key: str, parse: Callable[[Any], T], default: T) -> T:
         """Return the parsed value of `key`, or `default` if it is missing, null or invalid. Record any error."""
         value = self._mapping.get(key)
         if value is None:
@@ -54,12 +52,12 @@ class MappingReader:
             raise MappingValidationError(self.errors)
 
 
-def parse_each(
+def parse_each[T](
     items: Iterable[Any],
-    parse: Callable[[Any], _T],
-    find_conflicts: Callable[[list[_T]], list[str]] = lambda parsed_items_so_far: [],
+    parse: Callable[[Any], T],
+    find_conflicts: Callable[[list[T]], list[str]] = lambda parsed_items_so_far: [],
     error_prefix: Callable[[int, Any], str] = lambda number, item: "",
-) -> tuple[_T, ...]:
+) -> tuple[T, ...]:
     """Parse every item of a list.
 
     Args:

@@ -28,7 +28,7 @@ class Cause(NamedTuple):
     """The failing line, such as `ocr.py:6 in read`."""
     traceback: str = ""
 
-    def truncated(self) -> "Cause":
+    def truncated(self) -> Cause:
         """Return the cause within `MAX_FIELD_BYTES`, without control characters other than tabs and line feeds."""
         fields = {
             name: truncate_middle(_UNPRINTABLE.sub("", text), MAX_FIELD_BYTES[name])
@@ -57,7 +57,7 @@ def parse_cause(headers: Headers) -> Cause | None:
         fields = json.loads(base64.b64decode(value, validate=True))
         known_fields = {name: fields.get(name) or "" for name in Cause._fields}
         cause = Cause(**known_fields).truncated()
-    except (ValueError, RecursionError, AttributeError, TypeError):  # the last two: not an object of strings
+    except ValueError, RecursionError, AttributeError, TypeError:  # the last two: not an object of strings
         cause = Cause(type="")
     if cause.type:
         return cause

@@ -287,7 +287,7 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
             raise problem_error(Code.BAD_REQUEST, "an event may have data or data_base64, not both")
         try:
             return b64decode(data_base64, validate=True)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise problem_error(Code.BAD_REQUEST, "the event's data_base64 is not Base64 text") from None
     if data is None:
         return None

@@ -86,7 +86,7 @@ class ReturnReason(Enum):
     LOST = "lost"  # the instance has no copy of the call
 
     @classmethod
-    def _missing_(cls, value: object) -> "ReturnReason":
+    def _missing_(cls, value: object) -> ReturnReason:
         return cls.NOT_READY  # a newer version of meshq may have more reasons
 
 

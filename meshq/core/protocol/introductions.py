@@ -57,7 +57,7 @@ class Renewal(WireStruct, frozen=True, kw_only=True, tag="renewal"):
 
 IntroductionFrame = ConnectionRequest | Invitation | Renewal
 
-_DECODER: "msgspec.msgpack.Decoder[IntroductionFrame]" = msgspec.msgpack.Decoder(IntroductionFrame)
+_DECODER: msgspec.msgpack.Decoder[IntroductionFrame] = msgspec.msgpack.Decoder(IntroductionFrame)
 
 
 def encode_introduction(frame: IntroductionFrame) -> bytes:

@@ -47,7 +47,7 @@ MAX_RECORDS_PER_MESSAGE = 1000
 _RECORD_PREFIX = struct.Struct(">BII")
 _RECORDS_WITH_BODY = (Request, Response, DeadLetter, frames.Head, frames.Data)
 _ENCODER = msgspec.msgpack.Encoder()
-_HEADER_DECODER: "msgspec.msgpack.Decoder[Record]" = msgspec.msgpack.Decoder(Record)
+_HEADER_DECODER: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 _BODIES_DECODER = msgspec.msgpack.Decoder(tuple[bytes | None, bytes])
 
 

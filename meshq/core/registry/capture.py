@@ -175,7 +175,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
     last_ready_ms: int = 0
 
     @classmethod
-    def from_port(cls, port: ServicePort) -> "PortEndpoints":
+    def from_port(cls, port: ServicePort) -> PortEndpoints:
         return cls(
             name=port.name,
             port=port.port,
@@ -250,7 +250,7 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
                 endpoints.setdefault(port.service, []).append(PortEndpoints.from_port(port))
         return endpoints
 
-    def with_endpoints(self, endpoints: Mapping[str, Sequence[PortEndpoints]]) -> "CaptureTable":
+    def with_endpoints(self, endpoints: Mapping[str, Sequence[PortEndpoints]]) -> CaptureTable:
         """Return the table with these services' endpoints replaced."""
         by_port = {(service, each.name, each.port): each for service in endpoints for each in endpoints[service]}
         ports = list(self.ports)
@@ -259,7 +259,7 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
                 ports[index] = update.apply_to(port)
         return replace(self, ports=tuple(ports))
 
-    def without_endpoints(self, keep: Callable[[str], bool] = lambda service: False) -> "CaptureTable":
+    def without_endpoints(self, keep: Callable[[str], bool] = lambda service: False) -> CaptureTable:
         endpoints: dict[str, list[PortEndpoints]] = {}
         for port in self.ports:
             has_endpoints = port.ready or port.unready or port.is_pod_coming or port.last_ready_ms

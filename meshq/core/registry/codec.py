@@ -1,6 +1,6 @@
 """Encodes and decodes the registry's MessagePack records. msgspec derives each codec from the record's class."""
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -8,15 +8,13 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 Quantity = Annotated[float, msgspec.Meta(ge=0, le=1e308)]
 """A duration or a rate. The bounds also exclude infinity and NaN."""
 
-T = TypeVar("T")
-
 
 def encode_record(record: object) -> bytes:
     # The only values that msgspec does not support are read-only mappings.
     return msgspec.msgpack.encode(record, enc_hook=dict)
 
 
-def decode_record(packed: bytes, record_type: type[T], *, max_bytes: int) -> T:
+def decode_record[T](packed: bytes, record_type: type[T], *, max_bytes: int) -> T:
     """Decode a record that any service may have forged. Fields from a newer release are ignored.
 
     Raises:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshq.core.names import Version
 from meshq.core.registry.capture import CaptureTable
@@ -38,7 +38,6 @@ During this time the lost instances stay in the snapshot, so that no call to the
 MajorVersions = Mapping[int, Version]
 InstanceKey = tuple[str, str]
 """A service's name and an instance's ID."""
-T = TypeVar("T")
 
 
 class LostServiceData(NamedTuple):
@@ -233,7 +232,7 @@ def _excuse(instance: Instance, previous_state: InstanceState | None) -> Instanc
 
 
 def _without_records(snapshot: Snapshot, names: set[str]) -> Snapshot:
-    def omit(records: Mapping[str, T]) -> Mapping[str, T]:
+    def omit[T](records: Mapping[str, T]) -> Mapping[str, T]:
         return MappingProxyType({name: record for name, record in records.items() if name not in names})
 
     return replace(
@@ -271,7 +270,7 @@ def _with_newer_policies(snapshot: Snapshot, previous_snapshot: Snapshot) -> Sna
     if not newer_update_times:
         return snapshot
 
-    def merge(records: Mapping[str, T], previous_records: Mapping[str, T]) -> Mapping[str, T]:
+    def merge[T](records: Mapping[str, T], previous_records: Mapping[str, T]) -> Mapping[str, T]:
         merged = {name: record for name, record in records.items() if name not in newer_update_times}
         merged |= {name: record for name, record in previous_records.items() if name in newer_update_times}
         return MappingProxyType(merged)

@@ -61,7 +61,7 @@ class InboundKey(Struct, frozen=True, kw_only=True, array_like=True, tag="inboun
     event: str
     """The event topic; "" for calls."""
 
-    def overflow_key(self) -> "InboundKey":
+    def overflow_key(self) -> InboundKey:
         return InboundKey(topic=self.topic, caller="", event="")
 
 
@@ -72,7 +72,7 @@ class NoReplyKey(Struct, frozen=True, kw_only=True, array_like=True, tag="no-rep
     callee_version: str
     """The version of the instance that received the calls; "" if it is unknown."""
 
-    def overflow_key(self) -> "NoReplyKey":
+    def overflow_key(self) -> NoReplyKey:
         return NoReplyKey(topic=self.topic, callee_version="")
 
 
@@ -84,7 +84,7 @@ class CaptureKey(Struct, frozen=True, kw_only=True, order=True, array_like=True,
     is_passthrough: bool
     """Whether the calls went on to the Service. Otherwise they failed in the caller's sidecar."""
 
-    def overflow_key(self) -> "CaptureKey":
+    def overflow_key(self) -> CaptureKey:
         return structs.replace(self, reason="other")
 
 
@@ -125,7 +125,7 @@ class RequestStats(Struct, kw_only=True, array_like=True):
     def calls(self) -> int:
         return self.queued_calls + self.inbox_calls + self.peer_calls
 
-    def merge(self, other: "RequestStats") -> None:
+    def merge(self, other: RequestStats) -> None:
         """Add the counts of `other`, whose last failure is taken to be the more recent one."""
         self.requests += other.requests
         self.failures += other.failures

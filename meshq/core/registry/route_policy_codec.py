@@ -56,7 +56,7 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
 def _decode_field(name: str, stored_value: Any) -> Any:
     try:
         value = msgspec.convert(stored_value, _FIELD_TYPES[name], str_keys=True)
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         if name != "split":
             raise
         # Without a subset's unreadable `when`, the weights still protect the canary.

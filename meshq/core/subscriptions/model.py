@@ -122,7 +122,7 @@ class Subscription:
         """A string that identifies the subscribed events or external source, as in `payments.*.v1` or `queue jobs`."""
         return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
-    def qualify(self, namespace: str) -> "Subscription":
+    def qualify(self, namespace: str) -> Subscription:
         """Return what the subscription means within `namespace`.
 
         Raises:
@@ -134,7 +134,7 @@ class Subscription:
             raise ValueError("namespace: only a service that has a namespace (MESHQ_NAMESPACE) can name one")
         return replace(self, events=self.events._replace(namespace=self.events.namespace or namespace))
 
-    def to_declaration(self, major: int) -> "SubscriptionDeclaration":
+    def to_declaration(self, major: int) -> SubscriptionDeclaration:
         return SubscriptionDeclaration(major, self.name, self.mode, self.source)
 
     @property
@@ -184,7 +184,7 @@ class SubscriptionDeclaration(NamedTuple):
         return f"{self.major} {self.name} {self.mode.value} {self.source}"
 
     @classmethod
-    def parse(cls, text: str) -> "SubscriptionDeclaration":
+    def parse(cls, text: str) -> SubscriptionDeclaration:
         """Parse the result of `str(declaration)`. Raise ValueError if it is malformed."""
         major, name, mode, source = text.split(" ", 3)
         return cls(parse_major(major), name, SubscriptionMode(mode), source)
@@ -202,7 +202,7 @@ class SubscriptionDeclaration(NamedTuple):
         """
         return self.mode in (SubscriptionMode.SHARED, SubscriptionMode.REPLAY)
 
-    def is_same_subscription(self, other: "SubscriptionDeclaration") -> bool:
+    def is_same_subscription(self, other: SubscriptionDeclaration) -> bool:
         """Return whether both declare the same durable subscription. A `broadcast` subscription is never shared."""
         if SubscriptionMode.BROADCAST in (self.mode, other.mode):
             return False
@@ -265,7 +265,7 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
     return combined_topology
 
 
-def compile_filter(subscription: Subscription) -> "Callable[[Request], bool] | None":
+def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | None:
     """Return a predicate that tests an event against the subscription's filter, or None if there is no filter."""
     if not subscription.filter:
         return None
@@ -275,7 +275,7 @@ def compile_filter(subscription: Subscription) -> "Callable[[Request], bool] | N
         alias: name for name in accepted_values for alias in (header_aliases(name) if is_native else (name,))
     }
 
-    def matches(event: "Request") -> bool:
+    def matches(event: Request) -> bool:
         matched_names = set()
         for name, value in event.headers:
             filter_name = filter_names_by_alias.get(name.lower(), b"")

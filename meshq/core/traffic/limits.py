@@ -6,7 +6,6 @@ before it is sent. An oversized response is replaced by an error reply, and an o
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -107,15 +106,13 @@ def _describe_limit(max_bytes: int) -> str:
     return f"the broker accepts at most {max_bytes} bytes per message (its max_message_size)"
 
 
-T = TypeVar("T")
-
 MAX_BATCH_BYTES = 64 * 1024
 MAX_BATCH_REPLIES = 50
 """The maximum number of replies in a batch."""
 MAX_BATCH_CALLS = 16
 
 
-def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
+def split_into_batches[T](items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
     """Yield `items` in order, in batches of at most `max_items` items and `MAX_BATCH_BYTES` bytes.
 
     An item that exceeds `MAX_BATCH_BYTES` forms a batch of its own.

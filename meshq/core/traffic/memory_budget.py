@@ -56,7 +56,7 @@ class MemoryReservation:
 
     __slots__ = ("_client", "_share", "size")
 
-    def __init__(self, share: "MemoryShare", size: int, client: str = "") -> None:
+    def __init__(self, share: MemoryShare, size: int, client: str = "") -> None:
         self._share = share
         self.size = size
         self._client = client

@@ -67,7 +67,7 @@ class OutcomeWindow:
         elif sent_at >= self._streak_started_at:  # a slow call from before the fault does not show a recovery
             self._streak_length = 0
 
-    def _without_outdated(self, ejected_until: float, now: float) -> "OutcomeWindow":
+    def _without_outdated(self, ejected_until: float, now: float) -> OutcomeWindow:
         """Return the window as evidence about a sibling: only its good outcomes, if the bad ones are all outdated."""
         if not self._bits or now - max(self._last_bad_at, ejected_until) <= OUTDATED_SECONDS:
             return self
@@ -93,7 +93,7 @@ class OutcomeWindow:
         """Whether there are enough bad outcomes for an ejection, depending on the siblings."""
         return self._streak_length >= MIN_CONSECUTIVE_FAILURES or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
 
-    def is_outlier(self, siblings_and_ejections: Iterable[tuple["OutcomeWindow", float]], now: float) -> bool:
+    def is_outlier(self, siblings_and_ejections: Iterable[tuple[OutcomeWindow, float]], now: float) -> bool:
         """Compare with the median sibling, and with the best one, in case most instances are broken.
 
         Args:
@@ -145,7 +145,7 @@ class Health:
             average = seconds if self.latency_seconds is None else self.latency_seconds
             self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS
 
-    def is_outlier(self, siblings: Sequence["Health"], now: float) -> bool:
+    def is_outlier(self, siblings: Sequence[Health], now: float) -> bool:
         """A sibling without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
         sibling_failures = ((sibling.failures, sibling.ejected_until) for sibling in siblings)
         sibling_errors = ((sibling.errors, sibling.ejected_until) for sibling in siblings)

@@ -56,7 +56,7 @@ class OverloadDetector:
             self._timeout_seconds = timeout_seconds
             self._overloaded_until = now + timeout_seconds
 
-    def adopt_overload(self, other: "OverloadDetector") -> None:
+    def adopt_overload(self, other: OverloadDetector) -> None:
         """Take over another line's overload, without prolonging it."""
         if other._overloaded_until > self._overloaded_until:
             self._timeout_seconds = other._timeout_seconds

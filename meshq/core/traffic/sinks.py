@@ -3,7 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshq.core.names import EventAddress, parse_event, validate_service_name
 from meshq.core.parsing.amqp_fields import validate_key_placeholders
@@ -51,7 +51,6 @@ class ExternalWorker(NamedTuple):
         return self.service
 
 
-_Target = TypeVar("_Target", EventSink, ExternalWorker)
 _ExchangeAndKey = tuple[str, str]
 
 
@@ -65,7 +64,9 @@ def parse_workers(raw_config: object) -> tuple[ExternalWorker, ...]:
     return _parse_list(raw_config, _parse_worker, WORKER_EXAMPLE)
 
 
-def _parse_list(raw_config: object, parse_entry: Callable[[object], _Target], example: str) -> tuple[_Target, ...]:
+def _parse_list[Target: (EventSink, ExternalWorker)](
+    raw_config: object, parse_entry: Callable[[object], Target], example: str
+) -> tuple[Target, ...]:
     if isinstance(raw_config, str):
         try:
             raw_config = json.loads(raw_config)
@@ -76,7 +77,7 @@ def _parse_list(raw_config: object, parse_entry: Callable[[object], _Target], ex
     return parse_each(raw_config, parse_entry, _find_duplicates, lambda number, entry: f"entry {number}: ")
 
 
-def _find_duplicates(targets: list[_Target]) -> list[str]:
+def _find_duplicates[Target: (EventSink, ExternalWorker)](targets: list[Target]) -> list[str]:
     counts = Counter(target.name for target in targets)
     return [f"{name} has {count} destinations: keep only one" for name, count in counts.items() if count > 1]
 

@@ -41,8 +41,8 @@ _KEYS_UNAVAILABLE = Problem(Code.UNAVAILABLE, "the token issuer's keys are unava
 
 class _SigningKey(NamedTuple):
     id: str | None
-    public_key: Any
-    algorithms: tuple[str, ...]
+    by_algorithm: Mapping[str, Any]
+    """A `jwt.Key` for each algorithm that this key allows."""
 
 
 class JwksKeySet:
@@ -119,18 +119,22 @@ class JwksKeySet:
             of date, the error is `unavailable`, because a 401 would make the client discard a token that may be valid.
         """
         try:
-            key_id = jwt.get_unverified_header(token).get("kid")
+            header = jwt.get_unverified_header(token)
         except jwt.PyJWTError as error:
             return Problem(Code.DENIED, str(error))
+        key_id = header.get("kid")
+        algorithm = str(header.get("alg"))
         # Key IDs are optional, and need not be unique (RFC 7517, section 4.5).
         keys = [key for key in self._keys if key_id is None or key.id in (None, key_id)]
         detail = "the signing key is not in the issuer's JWKS"
         for key in keys:
+            if algorithm not in key.by_algorithm:
+                detail = "the signing key does not allow the token's algorithm"
+                continue
             try:
                 claims: Mapping[str, Any] = jwt.decode(
                     token,
-                    key.public_key,
-                    key.algorithms,
+                    key.by_algorithm[algorithm],
                     audience=rules.audiences or None,
                     issuer=rules.issuer,
                     leeway=CLOCK_LEEWAY_SECONDS,
@@ -141,7 +145,7 @@ class JwksKeySet:
                         "verify_jti": False,
                     },
                 )
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError) as error:
+            except jwt.InvalidSignatureError as error:
                 detail = str(error)
             except jwt.PyJWTError as error:
                 return Problem(Code.DENIED, str(error))
@@ -166,13 +170,14 @@ def _parse_key(entry: Any) -> _SigningKey | None:
         if entry.get("use", "sig") != "sig" or "verify" not in entry.get("key_ops", ["verify"]):
             return None
         key = jwt.PyJWK(entry, "EdDSA" if entry["kty"] == "OKP" else None)
-    except (jwt.PyJWTError, KeyError, NotImplementedError, TypeError, ValueError):
+        # `alg` is optional (RFC 7517, section 4.4), and Microsoft Entra ID omits it.
+        is_unrestricted = entry["kty"] == "RSA" and "alg" not in entry
+        algorithms = _RSA_ALGORITHMS if is_unrestricted else (key.algorithm_name,)
+        return _SigningKey(key.key_id, {algorithm: jwt.Key.load(key.key, algorithm) for algorithm in algorithms})
+    except jwt.PyJWTError, KeyError, NotImplementedError, TypeError, ValueError:
         # One bad entry must not invalidate the others (RFC 7517, section 5). PyJWT does not wrap every error: it raises
         # NotImplementedError for `alg: none`, and TypeError for a member of the wrong type.
         return None
-    # `alg` is optional (RFC 7517, section 4.4), and Microsoft Entra ID omits it.
-    is_unrestricted = entry["kty"] == "RSA" and "alg" not in entry
-    return _SigningKey(key.key_id, key.key, _RSA_ALGORITHMS if is_unrestricted else (key.algorithm_name,))
 
 
 async def _download(url: str) -> bytes:

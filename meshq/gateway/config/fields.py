@@ -58,7 +58,7 @@ def _validate_header_value(text: str) -> str:
     return text.strip()
 
 
-def _parse_network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
+def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
     try:
         return ipaddress.ip_network(text)
     except ValueError:

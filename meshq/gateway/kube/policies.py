@@ -230,7 +230,8 @@ class PolicyIndex:
         if problem is not None and not is_routable:
             raise ValueError(f"spec.access.externalAuth.backendRef: {problem.message}")
         backend_ref = BackendName.model_validate({"name": backend})
-        return ExternalAuth.model_construct(**dict(auth, backend_ref=backend_ref))
+        fields: dict[str, Any] = dict(auth, backend_ref=backend_ref)
+        return ExternalAuth.model_construct(**fields)
 
     def _read_secret(self, namespace: str, name: str) -> dict[str, bytes]:
         secret = self._objects.get_secret(Kind.POLICY_SECRET, namespace, name)

@@ -109,7 +109,7 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
     - Streaming its response: `on_done` is None, and `connection` is set.
     """
 
-    client: "Client"
+    client: Client
     request: HttpRequest
     encoded_head: bytes
     on_done: ResponseCallback | None
@@ -122,7 +122,7 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
     """The time allowed without a response or stream activity, in seconds."""
     last_stream_activity_at: float | None = None
     """The event loop's time at which a stream last moved data, or None if none has since the timer was set."""
-    connection: "_ClientConnection | None" = None
+    connection: _ClientConnection | None = None
     send_count: int = 0
     """How many times the request has been sent."""
     timeout_timer: asyncio.TimerHandle | None = None
@@ -229,7 +229,7 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
 class _ClientConnection(asyncio.BufferedProtocol):
     """A connection to the app that carries one request at a time."""
 
-    def __init__(self, client: "Client", max_response_bytes: int, max_header_bytes: int) -> None:
+    def __init__(self, client: Client, max_response_bytes: int, max_header_bytes: int) -> None:
         self.reader = ResponseReader(max_response_bytes, max_header_bytes)
         self.idle_deadline = 0.0
         self._client = client
@@ -551,7 +551,7 @@ class Client:
         max_concurrency: int | None = None,
         stream_idle_timeout: float | None = None,
         idle_timeout: float = 1.0,
-        sibling: "Client | None" = None,
+        sibling: Client | None = None,
         is_local: bool = True,
         awaits_cancelled: bool = False,
         memory: MemoryShare | None = None,

@@ -108,18 +108,6 @@ class _ConnectionState(Enum):
     CLOSED = auto()  # closed, sending its last output, or passed to another protocol
 
 
-# Module-level aliases for speed: on Python 3.11, looking up an Enum member takes seven times as long, and each request
-# needs about twenty lookups.
-_OPEN = _ConnectionState.OPEN
-_FINISHING = _ConnectionState.FINISHING
-_LINGERING = _ConnectionState.LINGERING
-_CLOSED = _ConnectionState.CLOSED
-_IDLE = TimeoutPhase.IDLE
-_HEAD = TimeoutPhase.HEAD
-_BODY = TimeoutPhase.BODY
-_RESPONSE = TimeoutPhase.RESPONSE
-
-
 class Http1Connection(HttpConnection):
     """The server side of one HTTP/1.0 or HTTP/1.1 connection.
 
@@ -178,7 +166,7 @@ class Http1Connection(HttpConnection):
         self._reader = RequestReader(server.limits)
         self._writer = ResponseWriter(server)
         self._timeouts = ReadTimeouts(server.limits)
-        self._state = _OPEN
+        self._state = _ConnectionState.OPEN
         self._has_received_eof = False
         self._read_paused = False
         self._is_advancing = False
@@ -209,7 +197,7 @@ class Http1Connection(HttpConnection):
             self.client = self._context.client_id
             self._reader.is_lenient = self._context.is_lenient
             self._identify_client = None
-        self._timeouts.start(_IDLE, self._server.now())
+        self._timeouts.start(TimeoutPhase.IDLE, self._server.now())
         sock = transport.get_extra_info("socket")
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -226,7 +214,7 @@ class Http1Connection(HttpConnection):
 
     def data_received(self, data: bytes) -> None:
         self._timeouts.received_bytes += len(data)
-        if self._state is not _OPEN:
+        if self._state is not _ConnectionState.OPEN:
             self._needs_lingering_close = True
             self._timeouts.record_discarded_input(self._server.now())
             return
@@ -244,10 +232,10 @@ class Http1Connection(HttpConnection):
             self._http2_factory = None
         self.advance_state_machine()
         phase = self._timeouts.phase
-        if phase is _HEAD or phase is _BODY:
+        if phase is TimeoutPhase.HEAD or phase is TimeoutPhase.BODY:
             self._timeouts.record_progress(self._server.now())
             send_quick_ack(self._transport)
-        if phase is not _IDLE:
+        if phase is not TimeoutPhase.IDLE:
             self._server.on_input_buffered(len(data))
 
     @property
@@ -263,7 +251,7 @@ class Http1Connection(HttpConnection):
             return False
         if self._writer.is_tls:
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
-        if self._state not in (_OPEN, _FINISHING) or not self._has_pending_requests():
+        if self._state not in (_ConnectionState.OPEN, _ConnectionState.FINISHING) or not self._has_pending_requests():
             return False
         # This looks like a half-close, but check again soon: a client's `close` sends its FIN just before it releases
         # the socket, and many clients call `shutdown` first.
@@ -294,7 +282,7 @@ class Http1Connection(HttpConnection):
 
     def _disconnect(self) -> None:
         """Stop all requests and streams now, and abort the connection."""
-        self._state = _CLOSED
+        self._state = _ConnectionState.CLOSED
         if self._has_received_eof and self._is_tunnel_open:
             self._end_tunnel_input()
             # Cancelling the response would overtake the client's last bytes, so discard it for a moment instead.
@@ -315,7 +303,7 @@ class Http1Connection(HttpConnection):
         self.advance_state_machine()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._state = _CLOSED
+        self._state = _ConnectionState.CLOSED
         self._server.on_connection_lost(self)
         self._abandon_exchanges()
         self._context.on_http1_close()
@@ -326,7 +314,7 @@ class Http1Connection(HttpConnection):
 
     def advance_state_machine(self) -> None:
         """Dispatch requests and collect responses until no more progress is possible, then write the output."""
-        if self._is_advancing or self._state is _CLOSED:
+        if self._is_advancing or self._state is _ConnectionState.CLOSED:
             return
         self._is_advancing = True
         has_responded = False
@@ -353,9 +341,9 @@ class Http1Connection(HttpConnection):
         self._close_or_keep_reading(has_responded, must_yield)
 
     def _close_or_keep_reading(self, has_responded: bool, must_yield: bool) -> None:
-        if self._state is _CLOSED:  # closing, or the connection belongs to another protocol now
+        if self._state is _ConnectionState.CLOSED:  # closing, or the connection belongs to another protocol now
             return
-        if self._state is _FINISHING and not self._exchanges and not self._writer.has_unsent_tls_chunks:
+        if self._state is _ConnectionState.FINISHING and not self._exchanges and not self._writer.has_unsent_tls_chunks:
             self._close_or_linger()
         elif self._has_received_eof and not must_yield and not self._has_pending_requests():
             self._close()
@@ -373,13 +361,13 @@ class Http1Connection(HttpConnection):
 
     @property
     def _is_closed(self) -> bool:
-        return self._state is _CLOSED
+        return self._state is _ConnectionState.CLOSED
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _can_parse_next_request(self) -> bool:
         return (
-            self._state is _OPEN
+            self._state is _ConnectionState.OPEN
             and self._deferred_exchange is None
             and self._reader.stream is None
             and not self._writer.is_paused
@@ -508,8 +496,8 @@ class Http1Connection(HttpConnection):
 
     def _stop_reading_requests(self, reason: str = "the response ended before the request body was complete") -> None:
         """Discard all further input. If a request is being streamed, abort its stream with `reason`."""
-        if self._state is _OPEN:
-            self._state = _FINISHING
+        if self._state is _ConnectionState.OPEN:
+            self._state = _ConnectionState.FINISHING
         stream = self._reader.stream
         self._body_reservation = None
         if self._reader.discard() or stream is not None:
@@ -634,7 +622,7 @@ class Http1Connection(HttpConnection):
     def switch_protocol(self, head: bytes, upgraded: UpgradedConnection) -> None:
         """Write `head` (a 101 response, or nothing), and pass the transport and its unparsed input to `upgraded`."""
         self._exchanges.clear()
-        self._state = _CLOSED
+        self._state = _ConnectionState.CLOSED
         transport = self._transport
         if head:
             self._writer.queue((head,))
@@ -676,7 +664,7 @@ class Http1Connection(HttpConnection):
         # before it has sent its whole body.
         is_blocked = self._writer.is_paused and self._streamed_response is None and self._reader.stream is None
         must_pause = must_yield or is_buffer_full or is_blocked or not self._try_reserve_body_memory()
-        if must_pause and self._state is _OPEN:
+        if must_pause and self._state is _ConnectionState.OPEN:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
                 self._transport.pause_reading()
@@ -726,7 +714,7 @@ class Http1Connection(HttpConnection):
     ) -> None:
         """End the streamed response by closing the connection, once the client has the data written so far."""
         self._writer.flush()
-        self._state = _CLOSED
+        self._state = _ConnectionState.CLOSED
         self._abandon_exchanges(reason)
         self._writer.restart_timeout()
         self._pause_or_resume_reading()
@@ -738,7 +726,7 @@ class Http1Connection(HttpConnection):
 
     def _close_without_reset(self) -> None:
         set_reset_on_close(self._transport, is_enabled=False)
-        self._state = _FINISHING
+        self._state = _ConnectionState.FINISHING
         if self._writer.is_tls:  # the client waits for EOF, and TLS has no half-close
             self._needs_lingering_close = False
         self._close_or_linger()
@@ -748,14 +736,14 @@ class Http1Connection(HttpConnection):
         if not self._needs_lingering_close or self._has_received_eof or self._transport.is_closing():
             self._close()
             return
-        self._state = _LINGERING
+        self._state = _ConnectionState.LINGERING
         self._timeouts.start_lingering_close(self._server.now())
         self._pause_or_resume_reading()
         half_close(self._transport)  # TLS has no half-close; there the client relies on `Connection: close`
 
     def _close(self) -> None:
-        if self._state is not _CLOSED:
-            self._state = _CLOSED
+        if self._state is not _ConnectionState.CLOSED:
+            self._state = _ConnectionState.CLOSED
             self._writer.write_tls_chunks(ignore_backpressure=True)
             self._writer.restart_timeout()
             self._transport.close()
@@ -781,23 +769,27 @@ class Http1Connection(HttpConnection):
 
     def _update_timeout_phase(self, has_responded: bool) -> None:
         if not self._reader.has_pending_input:
-            phase = _RESPONSE if self._exchanges else _IDLE
+            phase = TimeoutPhase.RESPONSE if self._exchanges else TimeoutPhase.IDLE
         elif self._exchanges:
             # The body's timeouts do not apply in full duplex, where the client may be waiting for the response.
             is_uploading = self._reader.stream is not None and self._streamed_response is None
             # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.
             is_untrusted = not self._limits.trusts_clients
-            phase = _BODY if is_uploading and is_untrusted and self._wants_request_body else _RESPONSE
+            phase = (
+                TimeoutPhase.BODY
+                if is_uploading and is_untrusted and self._wants_request_body
+                else TimeoutPhase.RESPONSE
+            )
         elif self._reader.is_buffering_body:
-            phase = _BODY
+            phase = TimeoutPhase.BODY
         elif self._reader.buffered_bytes:
-            phase = _HEAD
+            phase = TimeoutPhase.HEAD
         else:
-            phase = _IDLE
+            phase = TimeoutPhase.IDLE
         if has_responded or phase is not self._timeouts.phase:
             self._timeouts.start(phase, self._server.now())
             head = self._reader.head_awaiting_body
-            if phase is _BODY and head is not None and self._reader.is_buffering_body:
+            if phase is TimeoutPhase.BODY and head is not None and self._reader.is_buffering_body:
                 self._start_slow_body_timer(head)
 
     def check_timeouts(self, now: float) -> None:
@@ -807,19 +799,19 @@ class Http1Connection(HttpConnection):
         # An open tunnel first delivers what the client sent before it closed.
         if self._has_received_eof or (self._read_paused and not self._is_tunnel_open):
             self._poll_for_disconnect()
-        if self._state is _LINGERING:
+        if self._state is _ConnectionState.LINGERING:
             if timeouts.is_lingering_close_over(now, is_shutting_down=self._server.closing):
                 self._close()
-        elif self._state is _CLOSED or self._writer.is_paused:
+        elif self._state is _ConnectionState.CLOSED or self._writer.is_paused:
             write_timeout = self._limits.get_write_timeout(is_streamed=self._streamed_response is not None)
             if self._writer.has_stalled(now, write_timeout):
                 self._transport.abort()
-        elif timeouts.phase is _RESPONSE:
+        elif timeouts.phase is TimeoutPhase.RESPONSE:
             pass  # the handler has its own timeouts
-        elif timeouts.phase is _BODY:
+        elif timeouts.phase is TimeoutPhase.BODY:
             if not self._read_paused:
                 self._check_body_progress(now)
-        elif timeouts.phase is _HEAD:
+        elif timeouts.phase is TimeoutPhase.HEAD:
             if detail := timeouts.check_head(now):
                 self._reject(rejection_response(408, detail))
         elif now - timeouts.started_at >= (self._context.idle_timeout or self._limits.idle_timeout):
@@ -835,12 +827,12 @@ class Http1Connection(HttpConnection):
     @property
     def is_evictable(self) -> bool:
         # Evictable while waiting for a request head, and after the last response has been written.
-        if self._state is _OPEN:
-            return self._timeouts.phase in (_IDLE, _HEAD)
-        return self._state is not _FINISHING
+        if self._state is _ConnectionState.OPEN:
+            return self._timeouts.phase in (TimeoutPhase.IDLE, TimeoutPhase.HEAD)
+        return self._state is not _ConnectionState.FINISHING
 
     def is_waiting_for_client(self, now: float) -> bool:
-        return self._timeouts.phase is _BODY
+        return self._timeouts.phase is TimeoutPhase.BODY
 
     def count_unreserved_bytes(self) -> int:
         size = CONNECTION_BYTES
@@ -854,7 +846,7 @@ class Http1Connection(HttpConnection):
         return size
 
     def free_memory(self) -> None:
-        if self._state is _OPEN and self._timeouts.phase in (_HEAD, _BODY):
+        if self._state is _ConnectionState.OPEN and self._timeouts.phase in (TimeoutPhase.HEAD, TimeoutPhase.BODY):
             self.reject_slow_requests()
         else:
             self.abort()
@@ -868,7 +860,7 @@ class Http1Connection(HttpConnection):
 
     def count_slow_request_bytes(self, now: float) -> int:
         is_recent = now - self._timeouts.started_at < 2 * self._limits.sweep_interval
-        if is_recent or self._body_reservation is not None or self._state is not _OPEN:
+        if is_recent or self._body_reservation is not None or self._state is not _ConnectionState.OPEN:
             return 0
         deferred_exchange = self._deferred_exchange
         deferred_bytes = 0
@@ -891,7 +883,7 @@ class Http1Connection(HttpConnection):
 
     def drain(self) -> None:
         """Close the connection if it is idle. Otherwise, it closes after its next response."""
-        if self._state is _OPEN and self._timeouts.phase is _IDLE:
+        if self._state is _ConnectionState.OPEN and self._timeouts.phase is TimeoutPhase.IDLE:
             self._close()
 
     def abort(self) -> None:

@@ -18,9 +18,7 @@ class Http1Exchange(BaseHttpExchange["Http1Connection"]):
 
     __slots__ = ("body_reservation", "keep_alive", "minor_version", "response", "response_reservation")
 
-    def __init__(
-        self, connection: "Http1Connection", request: HttpRequest, minor_version: int, keep_alive: bool
-    ) -> None:
+    def __init__(self, connection: Http1Connection, request: HttpRequest, minor_version: int, keep_alive: bool) -> None:
         self.request = request
         self.minor_version = minor_version  # HTTP/1.<minor>
         self.keep_alive = keep_alive

@@ -133,10 +133,10 @@ class Http2Client:
         for connection in self._connections:
             connection.abort()
 
-    def _find_connection(self) -> "_Connection | None":
+    def _find_connection(self) -> _Connection | None:
         return next((connection for connection in self._connections if connection.can_open_stream), None)
 
-    async def _connect(self, timeout: float) -> "_Connection | None":
+    async def _connect(self, timeout: float) -> _Connection | None:
         """Return a connection with a free stream, or None if the server rejects the handshake. Raises `OSError`."""
         earlier_error = self._connect_error
         async with self._connect_lock:
@@ -169,7 +169,7 @@ class Http2Client:
             self.has_connected = True
             return connection
 
-    async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
+    async def _receive(self, stream: _Stream, request: HttpRequest, timeout: float) -> Outcome:
         """Wait for the response's headers, and then return the response whole or with a stream."""
         download = stream.download
         if stream.upload.is_closed:  # the whole body is in memory
@@ -192,7 +192,7 @@ class Http2Client:
             return HttpResponse(stream.status, stream.headers, stream=download)
         return await self._read_whole(stream, timeout)
 
-    async def _read_whole(self, stream: "_Stream", timeout: float) -> Outcome:
+    async def _read_whole(self, stream: _Stream, timeout: float) -> Outcome:
         body = bytearray()
         try:
             async with asyncio.timeout(timeout), aclosing(iterate_stream(stream.download)) as chunks:
@@ -225,7 +225,7 @@ class _Stream:
             stream has ended.
     """
 
-    def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
+    def __init__(self, connection: _Connection, request: HttpRequest) -> None:
         self._connection = connection
         self._session = connection.session
         self.id = self._session.open_stream(request.method)

@@ -29,7 +29,7 @@ def create_http2_client(
     max_header: int,
     idle_timeout: float | None = None,
     connect: Connect | None = None,
-) -> "Http2Client":
+) -> Http2Client:
     from meshq.http.http2.client import Http2Client
 
     return Http2Client(

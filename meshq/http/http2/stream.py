@@ -48,7 +48,7 @@ class Http2Stream(BaseHttpExchange["Http2Connection"]):
 
     def __init__(
         self,
-        connection: "Http2Connection",
+        connection: Http2Connection,
         stream_id: int,
         request_body: RequestBody,
         opened_at: float,

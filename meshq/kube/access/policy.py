@@ -49,7 +49,7 @@ class PasswordDeriver:
         """Return one password for each root secret, the current one first."""
         return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._root_secrets]
 
-    def for_namespace(self, uid: str) -> "PasswordDeriver":
+    def for_namespace(self, uid: str) -> PasswordDeriver:
         """Return the deriver for the namespace with this UID. A namespace that is recreated has other passwords."""
         return PasswordDeriver([_derive_secret(secret, f"meshq namespace\0{uid}") for secret in self._root_secrets])
 

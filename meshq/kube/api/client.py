@@ -2,9 +2,10 @@
 
 It sends plain JSON requests, because a client library would cost more than it saves. The official client uses over
 three times the memory. lightkube 1.0 does not detect a dead watch connection, reads a rotated token only after a 401,
-and cannot be configured to accept the CA certificates that Python 3.13 rejects.
+and cannot be configured to accept the CA certificates that Python rejects by default.
 """
 
+import asyncio
 import ssl
 import sys
 from base64 import b64decode, b64encode
@@ -21,7 +22,6 @@ import httpx2
 from meshq.core.parsing.nested_json import parse_json
 from meshq.core.scaling.deployment import DeploymentScale, Pod, ScaleTarget, get_workloads_path
 from meshq.kube.api.errors import KubernetesApiError
-from meshq.runtime.tasks import TimeLimit
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 HOST_ENV_VAR = "KUBERNETES_SERVICE_HOST"
@@ -113,7 +113,7 @@ class KubernetesClient:
         self._watch_media_type = _METADATA_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
         with self._translate_errors("the service account"):
             tls = ssl.create_default_context(cafile=account.ca_path)
-        # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
+        # The CA certificates of many clusters lack extensions that Python requires by default. The chain and the
         # host name are still verified.
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._client = httpx2.AsyncClient(
@@ -250,7 +250,7 @@ class KubernetesClient:
         headers = {"Accept": self._list_media_type, "Accept-Encoding": "identity"}
         text = bytearray()
         async with (
-            TimeLimit(LIST_TIMEOUT_SECONDS),
+            asyncio.timeout(LIST_TIMEOUT_SECONDS),
             self._client.stream("GET", url.copy_set_param("limit", page_size), headers=headers) as response,
         ):
             await _raise_for_status(response)
@@ -317,7 +317,7 @@ class KubernetesClient:
 
     async def _request(self, method: str, path: str, body: object = None, media_type: str = JSON_MEDIA_TYPE) -> Any:
         """Send a request and return the decoded JSON response."""
-        async with TimeLimit(REQUEST_TIMEOUT_SECONDS):  # the HTTP client's timeouts apply to each read or write
+        async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):  # the HTTP client's timeouts apply to each read or write
             response = await self._client.request(method, path, json=body, headers={"Content-Type": media_type})
         return parse_json(response.raise_for_status().content)
 
@@ -421,7 +421,7 @@ RBAC_HINT = (
 def _describe_rejection(response: httpx2.Response, subject: str) -> str:
     try:
         message = str(response.json()["message"])
-    except (ValueError, KeyError, TypeError):  # a proxy's response is not a Status object
+    except ValueError, KeyError, TypeError:  # a proxy's response is not a Status object
         message = response.reason_phrase
     _, denial_marker, permission = message.partition(" is forbidden: User ")
     match response.status_code:

@@ -20,7 +20,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshq.core.names import GATEWAY_NAME, format_service, get_namespace, qualify, split_namespace
 from meshq.core.protocol.topology import NAME_PREFIX, get_queue_namespace
@@ -76,8 +76,6 @@ _USER_CONFLICT = "UserConflict"
 EXTERNAL_CREDENTIALS_REASONS = (_ADMINISTRATION_DENIED, _MANAGED_BY_POLICY, _USER_CONFLICT)
 """The reasons that mean that something other than the controller manages a service's users."""
 _SECRET_CONFLICT = "SecretConflict"
-
-_T = TypeVar("_T")
 
 
 class ControllerOptions(NamedTuple):
@@ -423,7 +421,7 @@ class Provisioner:
     def _build_secret(self, service: str, files: dict[str, str]) -> tuple[KubeObject, str]:
         """Return the service's Secret, and the API path of its collection."""
         name, _, namespace = service.rpartition("_")
-        secret = build_secret(f"meshq-{name}", namespace, files) | {"type": SECRET_TYPE}
+        secret: dict[str, Any] = build_secret(f"meshq-{name}", namespace, files) | {"type": SECRET_TYPE}
         # Kubernetes deletes the Secret with meshq's namespace.
         owner = {"apiVersion": "v1", "kind": "Namespace", "name": self._options.namespace}
         owner["uid"] = self._cluster.get_namespace_uid(self._options.namespace)
@@ -470,9 +468,9 @@ class Provisioner:
             }
             await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, ignored_statuses={409})
 
-    async def _call_cached(
-        self, key: Hashable, inputs: object, call: Callable[[], Awaitable[_T]], success_ttl: float | None = None
-    ) -> _T:
+    async def _call_cached[T](
+        self, key: Hashable, inputs: object, call: Callable[[], Awaitable[T]], success_ttl: float | None = None
+    ) -> T:
         """Return the result of `call`, which is cached under `key` until `inputs` changes or the entry expires.
 
         It expires after `RECHECK_AFTER_SECONDS` or, if the result is truthy, after `success_ttl` seconds.
@@ -482,7 +480,7 @@ class Provisioner:
             result = await call()
             ttl = success_ttl if result and success_ttl is not None else RECHECK_AFTER_SECONDS
             self._recent_calls[key] = _RecentCall(self._clock.monotonic() + ttl, inputs, result)
-        recent_result: _T = self._recent_calls[key].result
+        recent_result: T = self._recent_calls[key].result
         return recent_result
 
     def _expire_recent_calls(self) -> None:

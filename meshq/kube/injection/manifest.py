@@ -13,7 +13,7 @@ positions, and the text between edits is copied.
 import json
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import yaml
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
@@ -32,7 +32,6 @@ _TRUE_SCALARS = frozenset(["yes", "on", "true"])
 BYTE_ORDER_MARK = "\ufeff"
 
 CollectionNode = MappingNode | SequenceNode
-KeyT = TypeVar("KeyT")
 
 
 class InvalidYamlError(ValueError):
@@ -348,7 +347,7 @@ def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
     return keys
 
 
-def _group_added_keys(
+def _group_added_keys[KeyT](
     new_keys: Iterable[KeyT], index_by_key: Mapping[KeyT, int]
 ) -> Iterable[tuple[int | None, list[KeyT]]]:
     """Yield each run of consecutive keys in `new_keys` that `index_by_key` lacks.

@@ -120,7 +120,7 @@ def _issue_certificate(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False)
     )
-    if issuer is None:  # from Python 3.13, clients reject a CA without this extension (RFC 5280, section 4.2.1.3)
+    if issuer is None:  # Python clients reject a CA without this extension (RFC 5280, section 4.2.1.3)
         usage = x509.KeyUsage(
             digital_signature=False,
             content_commitment=False,

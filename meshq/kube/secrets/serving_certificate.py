@@ -43,7 +43,7 @@ class SelfManagedCertificate:
 
     def __init__(
         self,
-        cluster: "KubernetesClient",
+        cluster: KubernetesClient,
         namespace: str,
         name: str,
         publish: Callable[[bytes], Awaitable[None]],

@@ -88,7 +88,7 @@ class Hold:
 class _PendingClaim(NamedTuple):
     user: str | None
     on_reset: Callable[[], None]
-    hold_future: "asyncio.Future[Hold | None]"
+    hold_future: asyncio.Future[Hold | None]
     """Resolves to the appointment, or to None if the copy is to be dropped."""
 
 
@@ -97,7 +97,7 @@ class _UnconfirmedClaims(NamedTuple):
 
     records: dict[bytes, None]
     """The encoded claims, as an ordered set."""
-    task: "asyncio.Task[None]"
+    task: asyncio.Task[None]
     overdue_at: float
     """The monotonic time from which `claim` no longer waits for `task`."""
 

@@ -78,7 +78,7 @@ class AwaitedCall(Struct, kw_only=True, eq=False):
     """In monotonic seconds."""
     is_sent: bool = False
     _events: list[Event] = field(default_factory=list)
-    _woken: "asyncio.Future[None] | None" = None
+    _woken: asyncio.Future[None] | None = None
 
     def post(self, event: Event) -> None:
         self._events.append(event)
@@ -122,7 +122,7 @@ class PendingCall(AwaitedCall, kw_only=True):
     """The serial number of the message that has carried the call directly to `holder`."""
     timer_due_at: float = math.inf
     """The monotonic time from which the call gets `Signal.TIMER` at every tick."""
-    line: "WaitingLine | None" = None
+    line: WaitingLine | None = None
     """The line in which the call waits for a holder, or last did."""
     is_queued: bool = False
     """Whether the waiting call keeps a copy in its queue. Otherwise it is in its line's overflow."""

@@ -91,7 +91,7 @@ class Stream:
 
     summary: StreamSummary
 
-    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: CallAddress, remote: Remote) -> None:
+    def __init__(self, endpoint: StreamEndpoint, call_id: str, address: CallAddress, remote: Remote) -> None:
         self.id = call_id
         self.address = address
         self.remote = remote

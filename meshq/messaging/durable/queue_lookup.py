@@ -62,7 +62,7 @@ class RequireQueue:
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
                 all_stats = await self._get_queue_stats((call_queue, queue))
-        except (BrokerUnavailableError, TimeoutError):
+        except BrokerUnavailableError, TimeoutError:
             # Expires at once, so only the jobs that are already waiting use this assumption.
             return _Lookup(exists=True, expires_at=self._clock.monotonic())
         queues = {stats.queue for stats in all_stats}

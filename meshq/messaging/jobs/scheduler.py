@@ -68,7 +68,7 @@ class Cursor(NamedTuple):
     def handled_until_ms(self) -> int:
         return max(self.last_due_ms, self.last_skipped_ms)
 
-    def merge(self, other: "Cursor") -> "Cursor":
+    def merge(self, other: Cursor) -> Cursor:
         later = self if self.last_due_ms >= other.last_due_ms else other
         return later._replace(
             started_ms=min(self.started_ms, other.started_ms),

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from itertools import islice
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.exceptions import ResponseError
 from sortedcontainers import SortedList
@@ -44,7 +44,7 @@ class SortedSet(dict[bytes, float]):
     def __delitem__(self, member: bytes) -> None:
         self.order.remove((self.pop(member), member))
 
-    def __copy__(self) -> "SortedSet":
+    def __copy__(self) -> SortedSet:
         copy = SortedSet()
         copy.update(self)
         copy.order.update(self.order)
@@ -56,15 +56,13 @@ class Stream(list[tuple[StreamId, list[bytes]]]):
 
 
 Value = bytes | Hash | Set | SortedSet | Stream
-ValueT = TypeVar("ValueT", bound=Value)
 
 COMMANDS: dict[bytes, Callable[..., Any]] = {}
 """The methods of `Keyspace`, by upper-case command name."""
 _EMPTY_VALUES: dict[type, Any] = {kind: kind() for kind in (bytes, Hash, Set, SortedSet, Stream)}
-_MethodT = TypeVar("_MethodT", bound=Callable[..., Any])
 
 
-def _command(method: _MethodT) -> _MethodT:
+def _command[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
     COMMANDS[method.__name__.rstrip("_").upper().encode()] = method
     return method
 
@@ -90,7 +88,7 @@ class Keyspace:
                 break
             self.del_(key)
 
-    def _read(self, key: bytes, kind: type[ValueT]) -> ValueT:
+    def _read[ValueT: Value](self, key: bytes, kind: type[ValueT]) -> ValueT:
         """Return a key's value, or an empty one that must not be changed."""
         value = self.values.get(key, _EMPTY_VALUES[kind])
         if not isinstance(value, kind):

@@ -5,7 +5,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ClusterDownError, NoPermissionError, ResponseError
@@ -31,7 +31,6 @@ from meshq.registry.redis.client.remote import RemoteRedis
 from meshq.registry.redis.client.sentinel import SentinelClient
 from meshq.registry.redis.client.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl
 from meshq.registry.redis.records import pairs_to_dict
-from meshq.runtime.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 5.0
 """Timeout for one operation on one server, including the connection."""
@@ -48,7 +47,6 @@ _SHARED_LOGIN_HINT = (
 
 UserRules = Mapping[str, tuple[str, ...]]
 """User name to its rules, in the format of ACL SETUSER."""
-_T = TypeVar("_T")
 
 
 class UserDifference(NamedTuple):
@@ -140,7 +138,7 @@ class RedisServerAdmin:
         async with self._open_client(replace(self._url, user="", password="", db=0)) as client:
             try:
                 await client.ping()
-            except (AuthenticationError, ResponseError):
+            except AuthenticationError, ResponseError:
                 return False
         return True
 
@@ -211,7 +209,7 @@ class RedisUserAdmin:
             self.missed_servers = {}
         self._selected_servers = [server for name, server in self._servers.items() if name not in self.missed_servers]
 
-    async def run_on_servers(self, operation: Callable[[RedisServerAdmin], Awaitable[_T]]) -> dict[str, _T]:
+    async def run_on_servers[T](self, operation: Callable[[RedisServerAdmin], Awaitable[T]]) -> dict[str, T]:
         """Run `operation` concurrently on the selected servers, and return the results by server name.
 
         If it fails on all of them, the first server's error is raised, and none counts as missed.
@@ -278,10 +276,10 @@ class RedisUserAdmin:
             async with self._sentinels:
                 return await self._sentinels.list_servers()
 
-    async def _ask_any_seed(self, query: Callable[[ServerConnection, str], Awaitable[_T]]) -> _T:
+    async def _ask_any_seed[T](self, query: Callable[[ServerConnection, str], Awaitable[T]]) -> T:
         """Run `query` with a connection to each host in the URL and its name, and return the first result."""
 
-        async def ask(seed: Address) -> _T:
+        async def ask(seed: Address) -> T:
             pool = create_pool(seed, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
             connection = ServerConnection(pool)
             host, _ = seed
@@ -315,9 +313,9 @@ async def _fetch_slot_owner(connection: ServerConnection, seed_host: str) -> Add
     raise ClusterDownError("no cluster node serves a hash slot")
 
 
-async def _run_concurrently(
-    operation: Callable[[RedisServerAdmin], Awaitable[_T]], servers: Collection[RedisServerAdmin]
-) -> tuple[dict[str, _T], dict[str, OSError]]:
+async def _run_concurrently[T](
+    operation: Callable[[RedisServerAdmin], Awaitable[T]], servers: Collection[RedisServerAdmin]
+) -> tuple[dict[str, T], dict[str, OSError]]:
     """Return the results and the errors by server name, both in the order of `servers`."""
     outcomes = await asyncio.gather(*map(operation, servers), return_exceptions=True)
     results = {}
@@ -335,7 +333,7 @@ async def _run_concurrently(
 @asynccontextmanager
 async def _limit_time_and_translate_errors(url: RedisUrl) -> AsyncIterator[None]:
     try:
-        async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
+        async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
             yield
     except REDIS_ERRORS as error:
         # Managed servers hide the ACL command, or its subcommands that change users.

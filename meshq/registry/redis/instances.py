@@ -77,8 +77,8 @@ class InstanceWriter:
             records.encode_pause(instance.commands.pause),
         )
         keys = self._keys.service_keys(instance.service)
-        generation: int
-        generation, next_expiry_ms = await self._script_runner.run("service/register", keys, args)
+        reply: tuple[int, int] = await self._script_runner.run("service/register", keys, args)
+        generation, next_expiry_ms = reply
         self._clear_write_counts(instance.service, instance.id)
         await self._change_log.append_change("register", format_subject(instance.service, instance.id), next_expiry_ms)
         return generation

@@ -5,6 +5,7 @@ affected. Each key is deleted in the round trip that writes it. If meshq's funct
 loads and deletes a copy under another name, because a sidecar could start using the real one at any time.
 """
 
+import asyncio
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,7 +25,6 @@ from meshq.registry.redis.client.errors import (
 from meshq.registry.redis.client.remote import RemoteRedis
 from meshq.registry.redis.client.url import RedisUrl
 from meshq.registry.redis.scripts import build_library, function_name, library_name
-from meshq.runtime.tasks import TimeLimit
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20
@@ -159,7 +159,7 @@ class _RedisChecker:
         return {command.args[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
 
     async def _execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        async with TimeLimit(TIMEOUT_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             return await self._connection.execute(commands)
 
     def _build_finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:

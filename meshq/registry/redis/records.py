@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -48,7 +48,6 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 MAX_LUA_INTEGER = 2**53
 """The largest integer that Lua represents exactly."""
 
-T = TypeVar("T")
 _LuaInteger = Annotated[int, Meta(ge=-MAX_LUA_INTEGER, le=MAX_LUA_INTEGER)]
 _StringMap = Annotated[dict[str, str], Meta(max_length=MAX_METADATA_ENTRIES)]
 
@@ -205,7 +204,7 @@ class RecordCache:
             a full read, which carries over only the fields that are read again.
     """
 
-    def __init__(self, previous: "RecordCache | None", reread_ids: Sequence[str] | None) -> None:
+    def __init__(self, previous: RecordCache | None, reread_ids: Sequence[str] | None) -> None:
         self._previous_entries: dict[bytes, _ParsedField] = {} if previous is None else previous._entries
         self._entries: dict[bytes, _ParsedField] = {} if reread_ids is None else self._previous_entries.copy()
         for instance_id in map(str.encode, reread_ids or ()):
@@ -215,7 +214,7 @@ class RecordCache:
     def count_bytes(self) -> int:
         return sum(len(field) + len(entry.text) for field, entry in self._entries.items())
 
-    def get_or_parse(self, field: bytes, text: bytes, parse: Callable[[bytes], T]) -> T:
+    def get_or_parse[T](self, field: bytes, text: bytes, parse: Callable[[bytes], T]) -> T:
         entry = self._previous_entries.get(field)
         if entry is None or entry.text != text:
             entry = _ParsedField(text, parse(text))
@@ -328,7 +327,7 @@ _parse_interned_version = lru_cache(maxsize=1024)(parse_version)
 
 
 @lru_cache(maxsize=1024, typed=True)
-def _intern(value: T) -> T:
+def _intern[T](value: T) -> T:
     """Return an equal object from an earlier call, if there is one. Many instances have the same values."""
     return value
 

@@ -107,7 +107,7 @@ class RedisReports:
                 queue: depth if type(depth) is int else None
                 for queue, depth in msgpack.unpackb(report, max_array_len=0).items()
             }
-        except (ValueError, AttributeError):  # not a msgpack map
+        except ValueError, AttributeError:  # not a msgpack map
             return None
 
     async def put_overflows(self, caller: str, instance: str, overflows: Sequence[Overflow]) -> None:

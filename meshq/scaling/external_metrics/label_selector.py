@@ -71,7 +71,7 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
     return tuple(requirements)
 
 
-def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
+def _parse_requirement(match: re.Match[str]) -> LabelRequirement:
     if match["absent_key"]:
         return LabelRequirement(match["absent_key"], values=None, negated=True)
     if match["set"]:

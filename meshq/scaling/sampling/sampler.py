@@ -16,7 +16,6 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from meshq.core import names
 from meshq.core.jobs.record import JobQuery, WaitingJobs, sum_by_topic
@@ -58,7 +57,6 @@ LONG_POLL_TIMEOUT_SECONDS = 20.0
 RETRY_INTERVAL_SECONDS = 1.0
 """Delay between retries while the registry is unreachable."""
 
-T = TypeVar("T")
 ListQueues = Callable[[], Awaitable[Sequence[QueueStats]]]
 """Returns the statistics of every broker queue. Raises `OSError` if no broker node responds."""
 
@@ -257,7 +255,7 @@ class Sampler:
                 with suppress(RegistryUnavailableError):  # retried in the next evaluation
                     await self.registry.put_current_version(name, record)
 
-    async def _query(
+    async def _query[T](
         self, source: str, request: Callable[[], Awaitable[T]], timeout: float = QUERY_TIMEOUT_SECONDS
     ) -> T | None:
         """Return the result of `request`, or record its error under the name `source` and return None."""

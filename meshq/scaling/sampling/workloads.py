@@ -11,7 +11,7 @@ this module builds it, and merges the samples (the statistics of one evaluation)
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshq.core import names
 from meshq.core.names import Version
@@ -121,7 +121,6 @@ def _find_consuming_workload(service: ServiceRecord, major: int, replicas: Itera
 # versions while the Deployment needs the same number of replicas. Their statistics are therefore merged into one
 # sample, whose counters stay continuous as versions appear and disappear.
 
-T = TypeVar("T")
 COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed", "stream_seconds")
 
 
@@ -242,7 +241,7 @@ def _merge_other_work(descriptions: Sequence[str | None]) -> str | None:
     return None if is_unknown else NO_OTHER_WORK
 
 
-def _combine_if_known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:
+def _combine_if_known[T](combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:
     """Combine the values, or return None if there are none or any is None."""
     all_values = list(values)
     known_values = [value for value in all_values if value is not None]

@@ -16,7 +16,6 @@ from meshq.core.errors import Code
 from meshq.core.http.messages import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import LINK_PATH, PROTOCOL
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
 from meshq.sdk.transport.upload import Upload
@@ -64,7 +63,7 @@ class LinkConnection(asyncio.Protocol):
         self._handshake_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._link: Link | None = None
         """None until the handshake has completed."""
-        self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        self._shutdown_hook: AsyncGenerator[None] | None = None
         """A suspended `_close_on_loop_shutdown` generator, while the link is open.
 
         asyncio has no shutdown callback, but it closes all suspended async generators before it closes a loop.
@@ -79,7 +78,7 @@ class LinkConnection(asyncio.Protocol):
         """
         loop = asyncio.get_running_loop()
         try:
-            async with TimeLimit(CONNECT_TIMEOUT_SECONDS):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 await without_context(loop.create_connection(lambda: self, self._address.host, self._address.port))
                 try:
                     await self._handshake_future
@@ -191,7 +190,7 @@ class LinkConnection(asyncio.Protocol):
             return
         self._link.send_goodbye()
         try:
-            async with TimeLimit(CLOSE_TIMEOUT_SECONDS):
+            async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                 await self._link.closed_event.wait()
         except TimeoutError:
             self._link.abort()
@@ -201,7 +200,7 @@ class LinkConnection(asyncio.Protocol):
         with suppress(RuntimeError):  # the loop is closed
             self._handshake_future.get_loop().call_soon_threadsafe(self.stop_accepting)
 
-    async def _close_on_loop_shutdown(self) -> AsyncGenerator[None, None]:
+    async def _close_on_loop_shutdown(self) -> AsyncGenerator[None]:
         """Close the link when the event loop shuts down, which is when `asyncio.run` closes all async generators.
 
         The generator must live as long as the socket, and finish with it. If it were garbage-collected earlier, asyncio
@@ -214,7 +213,7 @@ class LinkConnection(asyncio.Protocol):
             await self.close()
 
 
-def _step(generator: AsyncGenerator[None, None]) -> None:
+def _step(generator: AsyncGenerator[None]) -> None:
     """Run a generator to its next `yield` or its end. It must not await anything on the way."""
     with suppress(StopIteration, StopAsyncIteration):
         generator.asend(None).send(None)
@@ -235,7 +234,7 @@ def _build_upgrade_error(url: str, status: str) -> Exception:
 
 
 def _resolve_future(
-    future: "asyncio.Future[HttpResponse | RequestFailure]", outcome: HttpResponse | RequestFailure
+    future: asyncio.Future[HttpResponse | RequestFailure], outcome: HttpResponse | RequestFailure
 ) -> None:
     if future.done():
         _discard(outcome)

@@ -17,12 +17,10 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet, finalize
 
 from meshq.sdk.errors import mesh_closed_error
-
-T = TypeVar("T")
 
 THREAD_TASK_PREFIX = "for thread "
 """Name prefix of an asyncio task whose result a blocked thread is waiting for. The thread ID follows the prefix.
@@ -68,7 +66,7 @@ class LoopThread:
         """Whether this object has started its own thread and not stopped it yet."""
         return self._thread_exited is not None
 
-    def run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on the loop, and block until it returns its result.
 
         The coroutine gets a copy of the caller's context variables, so a call from a handler inherits from the
@@ -152,7 +150,7 @@ class _GeventLoop(asyncio.SelectorEventLoop):
         self._gevent = sys.modules["gevent"]
         self._hub = self._gevent.get_hub()
 
-    def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future = Future[T]()
 
         def run() -> None:
@@ -191,7 +189,7 @@ CANCEL_INTERVAL_SECONDS = 1.0
 """Delay before a cancelled task that is still running is cancelled again."""
 
 
-async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
+async def cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
     """Cancel the tasks repeatedly until all of them have finished."""
     all_done = asyncio.gather(*tasks, return_exceptions=True)
     while not all_done.done():

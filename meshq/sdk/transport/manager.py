@@ -16,20 +16,17 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 from meshq.core.errors import Code
 from meshq.core.http.messages import HttpRequest, HttpResponse
 from meshq.core.names import format_host_port
 from meshq.core.parsing.units import parse_duration_ms
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import mesh_closed_error, mesh_error, no_sidecar_error
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.submissions import Submissions
 from meshq.sdk.transport.upload import Upload
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 DEFAULT_URL = "http://127.0.0.1:3600"
@@ -144,7 +141,7 @@ class SidecarConnection(Protocol):
 
 
 @types.coroutine
-def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def without_context[T](coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await `coroutine` without the caller's context variables.
 
     asyncio retains the context in which a connection was opened until the connection closes. That would keep alive
@@ -253,7 +250,7 @@ class Transport:
         """
         effective_timeout = min(timeout, self._address.health_timeout)
         try:
-            async with TimeLimit(effective_timeout), self._connect_lock:
+            async with asyncio.timeout(effective_timeout), self._connect_lock:
                 if self.connection is None:
                     await self._reconnect()
                 assert self._connection is not None

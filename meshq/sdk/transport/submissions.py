@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from meshq.core.errors import Code
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import MeshError, mesh_closed_error, mesh_error
 from meshq.sdk.requests import OrderedOptions
 from meshq.sdk.times import Timestamp, to_unix_time
@@ -139,7 +138,7 @@ async def _wait_for_room(line: _Line, destination: str, deadline: Timestamp | No
     waiting_since = loop.time()
     seconds = None if deadline is None else to_unix_time(deadline) - time.time()
     try:
-        async with TimeLimit(seconds), line.lock:
+        async with asyncio.timeout(seconds), line.lock:
             while line.is_full:
                 line.room_event.clear()
                 await line.room_event.wait()

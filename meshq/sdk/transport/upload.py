@@ -20,7 +20,6 @@ from meshq.core.errors import Code
 from meshq.core.http.messages import HttpRequest, HttpResponse
 from meshq.core.http.streams import BodyStream
 from meshq.runtime.streams import fill_stream
-from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import mesh_error
 from meshq.sdk.transport.temporary_files import MAX_TEMPORARY_FILE_BYTES, explain_disk_errors, write_chunk
 
@@ -176,7 +175,7 @@ class Upload:
 
     async def _read_chunk_within(self, seconds: float | None) -> bytes:
         try:
-            async with TimeLimit(seconds) as timeout_scope:
+            async with asyncio.timeout(seconds) as timeout_scope:
                 return await self.read_chunk()
         except TimeoutError:
             if not timeout_scope.expired():
@@ -212,7 +211,7 @@ class Upload:
         task = asyncio.create_task(fill(), name="upload")
         self._fill_task = task
         try:
-            async with TimeLimit(seconds=None) as cancel_scope:
+            async with asyncio.timeout(delay=None) as cancel_scope:
                 response = await send(request._replace(stream=stream))
         except BaseException as error:
             stop_filling()

@@ -187,7 +187,7 @@ class OutboundProxy:
             return request.method.decode("latin-1") not in IDEMPOTENT_METHODS and self.should_stream(
                 self._port, request
             )
-        except (ProblemError, StreamUndecidedError):
+        except ProblemError, StreamUndecidedError:
             return False
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:

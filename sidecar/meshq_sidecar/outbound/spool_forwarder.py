@@ -40,7 +40,7 @@ from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
 from meshq.messaging.interop.dead_letters import to_replayable_body
 from meshq.messaging.interop.publications import OrderingScope, get_ordering_scopes, may_drop_if_unroutable
 from meshq.messaging.publisher import Publisher, RetryWindow
-from meshq.runtime.tasks import BackgroundTasks, TimeLimit, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 
 logger = logging.getLogger(__name__)
@@ -213,7 +213,7 @@ class SpoolForwarder:
     async def drain(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until the spool is empty, apart from suspended messages."""
         with suppress(TimeoutError):
-            async with TimeLimit(timeout):
+            async with asyncio.timeout(timeout):
                 while self._has_backlog():
                     self._spool_changed.clear()
                     await self._spool_changed.wait()

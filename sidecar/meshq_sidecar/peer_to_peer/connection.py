@@ -98,7 +98,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         has_received: Set to True by each message and keep-alive. The owner resets it.
     """
 
-    def __init__(self, buffers: SharedBuffers, on_connected: Callable[["PeerConnection"], None] = noop) -> None:
+    def __init__(self, buffers: SharedBuffers, on_connected: Callable[[PeerConnection], None] = noop) -> None:
         self.sending_stopped = asyncio.Event()
         self.closed = asyncio.Event()
         self.has_received = False

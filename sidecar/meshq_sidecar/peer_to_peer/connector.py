@@ -64,7 +64,7 @@ class PeerConnector:
     def _start_session(self, instance: Instance) -> None:
         service = instance.service
         if not tls.IS_SUPPORTED:
-            self._report(instance, PeerProblem.UNSUPPORTED, "this sidecar needs Python 3.13 or later")
+            self._report(instance, PeerProblem.UNSUPPORTED, "this sidecar's TLS library lacks pre-shared keys")
             return
         peer = Peer(
             service=service,

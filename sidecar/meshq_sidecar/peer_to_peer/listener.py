@@ -55,7 +55,7 @@ class PeerListener:
 
     async def _keep_listening(self) -> None:
         if not tls.IS_SUPPORTED:
-            logger.warning("peerToPeer needs Python 3.13 or later; calls to this instance cross the broker")
+            logger.warning("the TLS library lacks pre-shared keys; calls to this instance cross the broker")
             self.problem = PeerProblem.UNSUPPORTED
             return
         while True:

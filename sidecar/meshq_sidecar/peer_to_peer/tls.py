@@ -1,10 +1,9 @@
 """TLS 1.3 with an external pre-shared key (RFC 8446, section 2.2), and without certificates."""
 
 import ssl
-import sys
 
-IS_SUPPORTED: bool = getattr(ssl, "HAS_PSK", False)
-"""Python has supported pre-shared keys since 3.13."""
+IS_SUPPORTED = ssl.HAS_PSK
+"""False if Python's TLS library was built without pre-shared keys."""
 KEY_IDENTITY = "meshq"
 
 
@@ -17,13 +16,10 @@ def create_session(key: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO,
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if is_server:
         context.num_tickets = 0
+        context.set_psk_server_callback(lambda _identity: key)
     else:
         # A server may ignore the key and present a certificate. Verifying it against the empty trust store fails.
         context.verify_mode = ssl.CERT_REQUIRED
         context.check_hostname = False
-    if sys.version_info >= (3, 13):
-        if is_server:
-            context.set_psk_server_callback(lambda _identity: key)
-        else:
-            context.set_psk_client_callback(lambda _hint: (KEY_IDENTITY, key))
+        context.set_psk_client_callback(lambda _hint: (KEY_IDENTITY, key))
     return context.wrap_bio(incoming, outgoing, server_side=is_server)

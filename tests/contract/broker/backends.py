@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -85,10 +85,7 @@ class RabbitBackend(BrokerBackend):
         client.abort_connections()
 
 
-T = TypeVar("T")
-
-
-class Recorder(Generic[T]):
+class Recorder[T]:
     """A callback that records its arguments, and lets a test wait for them."""
 
     def __init__(self) -> None:

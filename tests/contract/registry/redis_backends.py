@@ -7,7 +7,7 @@ sufficient.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import redis
@@ -94,11 +94,10 @@ async def _wait(client: Any, seconds: float) -> None:
             return
 
 
-Backend = TypeVar("Backend", RedisServersRegistryBackend, RedisServersStoreBackend)
-
-
 @contextmanager
-def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[Backend]) -> Iterator[Backend]:
+def redis_backend[Backend: (RedisServersRegistryBackend, RedisServersStoreBackend)](
+    request: pytest.FixtureRequest, topology: str, backend: type[Backend]
+) -> Iterator[Backend]:
     """Yield a backend on an empty Redis. `topology` is "redis", "redis cluster" or "redis sentinel"."""
     if topology == "redis cluster":
         cluster: RedisCluster = request.getfixturevalue("redis_cluster")

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import pytest
@@ -66,7 +66,6 @@ from tests.support.users import MESH, RedisUsers
 
 KEY = IdempotencyKey("orders", "k", "d")
 MIB = 2**20
-T = TypeVar("T")
 
 
 class ServiceUsers(RedisUsers):
@@ -81,7 +80,7 @@ class ServiceUsers(RedisUsers):
             await store.close()
 
 
-async def retry_on_timeout(operation: Callable[[], Awaitable[T]]) -> T:
+async def retry_on_timeout[T](operation: Callable[[], Awaitable[T]]) -> T:
     """Retry an operation that times out. With large values, the 2 s timeout can be too short on a busy machine."""
     while True:
         try:

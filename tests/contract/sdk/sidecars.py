@@ -8,7 +8,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import uvloop
 
@@ -29,8 +29,6 @@ from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
 from tests.support.servers.processes import free_port
-
-T = TypeVar("T")
 
 APIS = ("async", "sync")
 TOPIC = "orders.v2"
@@ -77,7 +75,7 @@ class SidecarPair:
         self._adapters_factory = adapters_factory
         self._loop = loop
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(TIMEOUT_SECONDS)
 
     @asynccontextmanager
@@ -212,7 +210,7 @@ class ThreadedSyncMesh:
 
         return call
 
-    def job(self, call_id: str, returns: Any = Any) -> "ThreadedSyncMesh":
+    def job(self, call_id: str, returns: Any = Any) -> ThreadedSyncMesh:
         assert isinstance(self._inner, SyncMesh)
         return ThreadedSyncMesh(self._inner.job(call_id, returns))
 

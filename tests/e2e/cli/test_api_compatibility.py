@@ -30,7 +30,7 @@ async def refunded(payment: Payment) -> None: ...
 @orders.post"""
 
 
-def shell(script: str, directory: Path) -> "subprocess.CompletedProcess[str]":
+def shell(script: str, directory: Path) -> subprocess.CompletedProcess[str]:
     path = os.pathsep.join([str(TOOLS), str(Path(sys.executable).parent), os.environ["PATH"]])
     env = environment(PATH=path, PYTHONDONTWRITEBYTECODE="1")
     return subprocess.run(
@@ -50,7 +50,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def check(project: Path, replacements: dict[str, str]) -> "subprocess.CompletedProcess[str]":
+def check(project: Path, replacements: dict[str, str]) -> subprocess.CompletedProcess[str]:
     source = SERVICE
     for old, new in replacements.items():
         assert source.count(old) == 1, old

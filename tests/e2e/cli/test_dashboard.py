@@ -51,7 +51,7 @@ INDENTED = r"""{
 
 
 @pytest.fixture
-def page() -> Iterator["Page"]:
+def page() -> Iterator[Page]:
     with browser_page() as page:
         errors: list[str] = []
         page.on("pageerror", lambda error: errors.append(str(error)))
@@ -62,7 +62,7 @@ def page() -> Iterator["Page"]:
         assert errors == []
 
 
-def tab_to(page: "Page", selector: str) -> None:
+def tab_to(page: Page, selector: str) -> None:
     """Press Tab until an element that matches `selector` has the focus."""
     page.wait_for_selector(selector)
     for _ in range(MAX_TAB_PRESSES):
@@ -91,7 +91,7 @@ def busy_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DevPro
         yield dev, web_url
 
 
-def read_row(page: "Page", table: str, text: str) -> dict[str, str]:
+def read_row(page: Page, table: str, text: str) -> dict[str, str]:
     """Wait for the table's row that contains `text`. Return its cells by heading, such as "RPS" or "Latency P50"."""
     row = page.get_by_role("table", name=table).locator("tbody tr", has_text=text)
     cells: dict[str, str] = row.evaluate(
@@ -105,7 +105,7 @@ def read_row(page: "Page", table: str, text: str) -> dict[str, str]:
     return cells
 
 
-def test_dashboard_command_signs_the_tab_in_and_hides_the_key(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+def test_dashboard_command_signs_the_tab_in_and_hides_the_key(page: Page, busy_mesh: tuple[DevProcess, str]) -> None:
     with running_dashboard(MESHQ_CONTROL_URL=busy_mesh[0].control_url) as url:
         with page.expect_request("**/v1/overview") as stream:
             page.goto(url)
@@ -114,7 +114,7 @@ def test_dashboard_command_signs_the_tab_in_and_hides_the_key(page: "Page", busy
         assert "token" not in page.url
 
 
-def test_namespace_filter_separates_services_with_the_same_name(page: "Page", tmp_path: Path) -> None:
+def test_namespace_filter_separates_services_with_the_same_name(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path, echo_app("web", free_port_block()))
     with running_dev(tmp_path, "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
@@ -132,7 +132,7 @@ def test_namespace_filter_separates_services_with_the_same_name(page: "Page", tm
         assert read_row(page, "Instances", "ready")["Instance"] == "shop-0"
 
 
-def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+def test_golden_metrics_are_shown_for_each_version_and_caller(page: Page, busy_mesh: tuple[DevProcess, str]) -> None:
     dev, web_url = busy_mesh
     for path in ("a", "b", "c", "broken"):
         http_request(web_url, "GET", f"/v1/call/mail/{path}")
@@ -160,7 +160,7 @@ def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy
     assert all(re.search(r"\d m?s$", duration) for duration in durations), durations
 
 
-def test_releases_have_their_own_weight_and_health_and_can_be_paused(page: "Page", tmp_path: Path) -> None:
+def test_releases_have_their_own_weight_and_health_and_can_be_paused(page: Page, tmp_path: Path) -> None:
     port = free_port_block()
     write_mesh(tmp_path, echo_app("ocr", port, replicas=2), echo_app("ocr", port + 20, version="1.0.0+abc"))
     with running_dev(tmp_path, "--control-port", "0") as dev:
@@ -177,7 +177,7 @@ def test_releases_have_their_own_weight_and_health_and_can_be_paused(page: "Page
         page.wait_for_selector("[aria-label=Versions] tr:has-text('2/2') .health-icon.good")
 
 
-def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+def test_graph_connects_publishers_and_subscribers(page: Page, busy_mesh: tuple[DevProcess, str]) -> None:
     dev, web_url = busy_mesh
     page.goto(dev.control_url)
     page.wait_for_selector('.edge.idle[id^="edge-event:stock.low.v1>orders>"]')
@@ -191,7 +191,7 @@ def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tupl
 
 
 def test_large_graph_shows_one_service_with_its_busiest_neighbours(
-    page: "Page", busy_mesh: tuple[DevProcess, str]
+    page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:
     url = busy_mesh[0].control_url
     payload = http_request(url, "GET", "/v1/overview").body
@@ -218,13 +218,13 @@ def test_large_graph_shows_one_service_with_its_busiest_neighbours(
     page.wait_for_selector("#card-caller-291[aria-current]")
 
 
-def test_service_at_zero_reads_scaled_to_zero(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+def test_service_at_zero_reads_scaled_to_zero(page: Page, busy_mesh: tuple[DevProcess, str]) -> None:
     for address, selector in {"": ".card", "services": "td", "topic/thumbnails.v1": ".subtitle"}.items():
         page.goto(f"{busy_mesh[0].control_url}/#/{address}")
         page.wait_for_selector(f"{selector}:has-text('scaled to zero')")
 
 
-def test_chart_shows_the_values_under_the_pointer(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+def test_chart_shows_the_values_under_the_pointer(page: Page, busy_mesh: tuple[DevProcess, str]) -> None:
     page.goto(f"{busy_mesh[0].control_url}/#/topic/orders.v1")
     chart = page.get_by_role("group", name="Backlog")
     time, queued = chart.locator(".u-value").nth(0), chart.locator(".u-value").nth(1)
@@ -243,7 +243,7 @@ def test_chart_shows_the_values_under_the_pointer(page: "Page", busy_mesh: tuple
     ("color_scheme", "viewport"), [("light", WIDE_VIEWPORT), ("dark", WIDE_VIEWPORT), ("light", NARROW_VIEWPORT)]
 )
 def test_every_page_is_accessible_and_fits_the_screen(
-    page: "Page", busy_mesh: tuple[DevProcess, str], color_scheme: Any, viewport: Any
+    page: Page, busy_mesh: tuple[DevProcess, str], color_scheme: Any, viewport: Any
 ) -> None:
     dev, web_url = busy_mesh
     call_id = http_request(web_url, "GET", "/v1/call/orders/a").headers["Meshq-Message-Id"]
@@ -267,7 +267,7 @@ def test_every_page_is_accessible_and_fits_the_screen(
         assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], address
 
 
-def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page", tmp_path: Path) -> None:
+def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block(), version="2.1.0"))
     with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_LOG_LEVEL="info") as dev:
         dev.wait_for("the app is ready")
@@ -309,7 +309,7 @@ ocr.run()
 """
 
 
-def test_dead_letters_are_grouped_by_cause_and_a_group_can_be_dropped(page: "Page", tmp_path: Path) -> None:
+def test_dead_letters_are_grouped_by_cause_and_a_group_can_be_dropped(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("ocr", free_port_block()))
     (tmp_path / "mesh" / "app.py").write_text(FAILING_SERVICE)
     with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_RETRY="1") as dev:
@@ -330,7 +330,7 @@ def test_dead_letters_are_grouped_by_cause_and_a_group_can_be_dropped(page: "Pag
         assert page.locator(".causes li").count() == 1
 
 
-def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_path: Path) -> None:
+def test_calls_follow_route_policy_edited_in_the_dashboard(page: Page, tmp_path: Path) -> None:
     first = free_port_block()
     write_mesh(tmp_path / "mesh", echo_app("orders", first), echo_app("orders", first + 10, version="2.0.0"))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
@@ -347,7 +347,7 @@ def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_pat
             until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
 
 
-def test_jobs_are_paged_filtered_and_cancelled_by_filter(page: "Page", tmp_path: Path) -> None:
+def test_jobs_are_paged_filtered_and_cancelled_by_filter(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
@@ -398,7 +398,7 @@ def test_jobs_are_paged_filtered_and_cancelled_by_filter(page: "Page", tmp_path:
 
 
 def test_job_page_shows_the_attempts_the_result_and_the_dead_letter(
-    page: "Page", busy_mesh: tuple[DevProcess, str]
+    page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:
     page.goto(f"{busy_mesh[0].control_url}/#/jobs?state=failed")
     page.click("a:text-is('/missing')")
@@ -410,7 +410,7 @@ def test_job_page_shows_the_attempts_the_result_and_the_dead_letter(
 
 
 def test_service_pages_show_the_job_statistics_of_a_chosen_period(
-    page: "Page", busy_mesh: tuple[DevProcess, str]
+    page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:
     page.goto(f"{busy_mesh[0].control_url}/#/service/orders?since=1ms")
     page.wait_for_selector("#job-stats >> text=No jobs were found in this period")
@@ -429,7 +429,7 @@ def test_service_pages_show_the_job_statistics_of_a_chosen_period(
 
 
 def test_job_statistics_prompt_a_reader_for_the_token_only_on_request(
-    page: "Page", busy_mesh: tuple[DevProcess, str]
+    page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:
     page.route("**/v1/job-stats?*", lambda route: route.fulfill(status=403, json={"detail": "no token"}), times=1)
     page.goto(f"{busy_mesh[0].control_url}/#/service/orders")
@@ -441,7 +441,7 @@ def test_job_statistics_prompt_a_reader_for_the_token_only_on_request(
     assert read_row(page, "Job statistics", "/missing")["Jobs"] == "1"
 
 
-def test_job_tree_is_nested_in_the_list_and_drawn_as_a_timeline(page: "Page", tmp_path: Path) -> None:
+def test_job_tree_is_nested_in_the_list_and_drawn_as_a_timeline(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", *pipeline_apps(free_port_block(), worker_concurrency=4))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("apps are ready")
@@ -479,7 +479,7 @@ def test_job_tree_is_nested_in_the_list_and_drawn_as_a_timeline(page: "Page", tm
         page.wait_for_selector("h1:text-is('/process/talk')")
 
 
-def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_path: Path) -> None:
+def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: Page, tmp_path: Path) -> None:
     schedule = {"name": "compact", "cron": "* * * * *", "path": "/a"}
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()) | {"route": {"schedules": [schedule]}})
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
@@ -493,7 +493,7 @@ def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_p
         assert find_accessibility_violations(page) == []
 
 
-def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: "Page", tmp_path: Path) -> None:
+def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: Page, tmp_path: Path) -> None:
     with running_documents_app(tmp_path / "mesh") as example:
         http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=100", "")
         page.goto(f"{example.dev.control_url}/#/jobs")
@@ -516,7 +516,7 @@ def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page
 
 
 def test_jobs_page_says_when_the_history_is_incomplete_or_unavailable(
-    page: "Page", busy_mesh: tuple[DevProcess, str]
+    page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:
     def add_gap(route: Any) -> None:
         route.fulfill(json=route.fetch().json() | {"incomplete": ["Some jobs were evicted."]})
@@ -530,7 +530,7 @@ def test_jobs_page_says_when_the_history_is_incomplete_or_unavailable(
     assert read_row(page, "Jobs", "/missing")["State"] == "failed"
 
 
-def test_page_suggests_reload_when_a_script_fails_to_load(page: "Page", tmp_path: Path) -> None:
+def test_page_suggests_reload_when_a_script_fails_to_load(page: Page, tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()))
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
@@ -549,7 +549,7 @@ def _is_served_by(control: str, instance: str) -> bool:
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 def test_dashboard_shows_broker_and_registry_outages(
-    page: "Page", tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
+    page: Page, tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     redis = urlsplit(redis_url)
     with proxies([rabbitmq.addresses[0], (redis.hostname or "", redis.port or 0)]) as (to_broker, to_registry):

@@ -42,7 +42,7 @@ def serve_form(exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, [HTML], b'<form method="post" action="/reports"><button>Ask</button></form>'))
 
 
-async def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, scripts: bool) -> None:
+async def browse(tmp_path: Path, visit: Callable[[Page, Responder], None], *, scripts: bool) -> None:
     """Run `visit` on a page with the form, and check that the app receives the request exactly once."""
     errors: list[str] = []
 
@@ -77,7 +77,7 @@ async def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, 
 
 @pytest.mark.parametrize("scripts", [True, False])
 async def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path: Path, scripts: bool) -> None:
-    def visit(page: "Page", send_response: Responder) -> None:
+    def visit(page: Page, send_response: Responder) -> None:
         page.reload()
         page.wait_for_selector(PENDING_HEADING)
         # a 202 from the app itself is a final response too
@@ -94,7 +94,7 @@ async def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path:
 async def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
     """The same-origin policy stops a script from fetching the target, but the browser can navigate to it."""
 
-    def visit(page: "Page", send_response: Responder) -> None:
+    def visit(page: Page, send_response: Responder) -> None:
         # browsers treat localhost and 127.0.0.1 as different sites
         elsewhere = f"http://localhost:{urlsplit(page.url).port}/"
         send_response(HttpResponse(303, [(b"Location", elsewhere.encode())]))
@@ -104,7 +104,7 @@ async def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> N
 
 
 async def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_path: Path) -> None:
-    def visit(page: "Page", send_response: Responder) -> None:
+    def visit(page: Page, send_response: Responder) -> None:
         with page.expect_download() as saved:
             send_response(HttpResponse(200, [(b"Content-Disposition", b'attachment; filename="report.csv"')], b"a,b\n"))
         assert saved.value.suggested_filename == "report.csv"

@@ -25,13 +25,13 @@ MESH_EDITS = {
 }
 
 
-def upload(page: "Page", tenant: str, file: Path) -> "Locator":
+def upload(page: Page, tenant: str, file: Path) -> Locator:
     page.get_by_label("Tenant").select_option(tenant)
     page.get_by_label("text files").set_input_files(file)
     return page.locator("#uploads article", has_text=file.name).filter(has_text=tenant)
 
 
-def search(page: "Page", tenant: str, query: str) -> list[str]:
+def search(page: Page, tenant: str, query: str) -> list[str]:
     page.get_by_label("Tenant").select_option(tenant)
     page.get_by_label("Query").fill(query)
     page.get_by_role("button", name="Search", exact=True).click()

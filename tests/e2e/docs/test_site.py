@@ -20,7 +20,7 @@ SITE_DIR = ROOT / "build" / "site"
 SITE_URL = "http://localhost/"
 
 
-def serve_file(route: "Route") -> None:
+def serve_file(route: Route) -> None:
     path = urlsplit(route.request.url).path
     file = SITE_DIR / (f"{path}index.html" if path.endswith("/") else path).lstrip("/")
     if route.request.url.startswith(SITE_URL) and file.is_file():
@@ -30,7 +30,7 @@ def serve_file(route: "Route") -> None:
 
 
 @pytest.fixture(scope="module")
-def page() -> Iterator["Page"]:
+def page() -> Iterator[Page]:
     with browser_page() as page:
         subprocess.run([sys.executable, "-m", "zensical", "build", "--clean"], cwd=ROOT, check=True, timeout=300)
         page.context.route("**/*", serve_file)
@@ -51,7 +51,7 @@ def page() -> Iterator["Page"]:
         ("progress bar", {"jobs/lifecycle"}),
     ],
 )
-def test_first_search_result_is_the_page_about_the_term(page: "Page", term: str, pages: set[str]) -> None:
+def test_first_search_result_is_the_page_about_the_term(page: Page, term: str, pages: set[str]) -> None:
     page.goto(f"{SITE_URL}install/")
     page.locator(".md-search__button").click()
     page.get_by_role("combobox", name="Search").fill(term)
@@ -59,13 +59,13 @@ def test_first_search_result_is_the_page_about_the_term(page: "Page", term: str,
     assert urlsplit(link or "").path.strip("/") in pages
 
 
-def test_control_api_reference_is_rendered_offline(page: "Page") -> None:
+def test_control_api_reference_is_rendered_offline(page: Page) -> None:
     page.goto(f"{SITE_URL}reference/control-api/")
     page.get_by_role("link", name="Browse the endpoints").click()
     page.get_by_role("menuitem").filter(has_text="/v1/dead/{topic}/replay").wait_for()
 
 
-def test_every_diagram_is_drawn_offline(page: "Page") -> None:
+def test_every_diagram_is_drawn_offline(page: Page) -> None:
     # The theme draws into closed shadow roots, which a locator cannot enter.
     page.add_init_script("""
         const attachShadow = Element.prototype.attachShadow;

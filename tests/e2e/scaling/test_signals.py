@@ -350,7 +350,7 @@ def hide_module_script(module: str) -> str:
 
 def run_signals(
     replicas: SignalsReplicas, folder: Path, *options: str, prelude: str = "", **settings: str
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a `meshq signals` that is expected to exit, after executing `prelude` in its process."""
     arguments = ["signals", "--listen", LOOPBACK, *options]
     script = f"{prelude}\nimport sys; sys.argv[1:] = {arguments!r}\nfrom meshq.__main__ import main; main()"

@@ -336,7 +336,7 @@ class _Echo(NamedTuple):
     indent: int | None
 
     @classmethod
-    def read(cls, body: bytes) -> "_Echo | None":
+    def read(cls, body: bytes) -> _Echo | None:
         """Parse a body. Return None unless serialising it again gives the same bytes, so that parsing hides nothing."""
         for texts, indent in (([body], 2), (body.splitlines(), None)):
             try:

@@ -13,7 +13,7 @@ from tests.support.servers.requirements import MissingRequirementError, require_
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 
 
-def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedProcess[str]":
+def in_namespaces(*command: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
     """Run a command in its own network and mount namespaces. No process that it starts outlives it."""
     require_linux()
     require_program("ip")

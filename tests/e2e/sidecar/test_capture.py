@@ -50,7 +50,7 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
 
 
 @pytest.fixture
-def installer(tmp_path: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def installer(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     for program in ("nft", "jq", "busybox"):
         require_program(program)
     (tmp_path / "10-pods.conflist").write_text(json.dumps(NETWORK))
@@ -80,7 +80,7 @@ def add_pod(folder: Path) -> str:
 
 
 def test_plugin_installs_the_rules_and_lets_pods_start_after_a_fault_or_its_removal(
-    installer: "subprocess.Popen[bytes]", tmp_path: Path
+    installer: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
     assert add_pod(tmp_path) == "table inet meshq"
 
@@ -93,7 +93,7 @@ def test_plugin_installs_the_rules_and_lets_pods_start_after_a_fault_or_its_remo
 
 @pytest.mark.long
 def test_installer_repairs_deleted_files_and_a_rewritten_configuration(
-    installer: "subprocess.Popen[bytes]", tmp_path: Path
+    installer: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
     shutil.rmtree(tmp_path / "bin")
     (tmp_path / "new").write_text(json.dumps(NETWORK))

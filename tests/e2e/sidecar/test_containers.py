@@ -37,7 +37,7 @@ class ContainerPair(NamedTuple):
     def ready(self) -> bool:
         try:
             return self.get(ADMIN_PORT, "/readyz")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
 
@@ -61,7 +61,7 @@ def pairs() -> Iterator[ContainerPairs]:
 @contextmanager
 def _pair(service: str, image: str, network: Network) -> Iterator[ContainerPair]:
     ports = {APP_PORT: free_port(), ADMIN_PORT: free_port()}
-    app = create_container("python:3.13-slim", ports).with_network(network).with_env("SERVICE", service)
+    app = create_container("python:3.15-slim", ports).with_network(network).with_env("SERVICE", service)
     app.with_volume_mapping(Path(__file__).with_name("container_app.py"), "/app.py").with_command("python3 -u /app.py")
     with app:
         sidecar = DockerContainer(image).with_envs(

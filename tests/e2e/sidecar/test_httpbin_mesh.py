@@ -105,7 +105,7 @@ def _can_call(port: int) -> bool:
     try:
         host = app_host(AddressingMode.HOST, port)
         return exchange(Case("ready", "GET", "/status/200"), AddressingMode.HOST, port, host).status == 200
-    except (OSError, InvalidResponseError):
+    except OSError, InvalidResponseError:
         return False
 
 

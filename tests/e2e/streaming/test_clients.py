@@ -126,7 +126,7 @@ def name() -> str:
 
 
 @contextmanager
-def curl(route: Route, path: str, *options: str | Path) -> Iterator["subprocess.Popen[str]"]:
+def curl(route: Route, path: str, *options: str | Path) -> Iterator[subprocess.Popen[str]]:
     command = [require_program("curl"), "-ksSN", "--max-time", str(WAIT_TIMEOUT_SECONDS), *options, route.url + path]
     with subprocess.Popen(command, env=route.environment(), stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -135,7 +135,7 @@ def curl(route: Route, path: str, *options: str | Path) -> Iterator["subprocess.
             process.kill()
 
 
-def read_event(process: "subprocess.Popen[str]") -> str:
+def read_event(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline() + process.stdout.readline()
 
@@ -227,30 +227,30 @@ USE_WEBSOCKET = """async ([name, ending]) => {
 
 
 @pytest.fixture(scope="module")
-def blank_page() -> Iterator["Page"]:
+def blank_page() -> Iterator[Page]:
     with browser_page(ignore_https_errors=True) as page:
         yield page
 
 
 @pytest.fixture(params=TRANSPORTS)
-def page(request: pytest.FixtureRequest, app: Deployment, blank_page: "Page") -> "Page":
+def page(request: pytest.FixtureRequest, app: Deployment, blank_page: Page) -> Page:
     blank_page.goto(f"{app.routes[request.param].url}/")
     return blank_page
 
 
 @pytest.mark.browser
-def test_event_source_reconnects_with_last_event_id(page: "Page") -> None:
+def test_event_source_reconnects_with_last_event_id(page: Page) -> None:
     assert page.evaluate(READ_NUMBERS) == [[f"{number}", f"{number}\né"] for number in range(1, 7)]
 
 
 @pytest.mark.browser
-def test_closing_an_event_source_cancels_the_handler(app: Deployment, page: "Page", name: str) -> None:
+def test_closing_an_event_source_cancels_the_handler(app: Deployment, page: Page, name: str) -> None:
     assert page.evaluate(CLOSE_AFTER_FIRST_EVENT, name) == "first"
     assert app.exchange_value(name) == "cancelled"
 
 
 @pytest.mark.browser
-def test_websocket_carries_subprotocol_messages_and_close_codes(app: Deployment, page: "Page", name: str) -> None:
+def test_websocket_carries_subprotocol_messages_and_close_codes(app: Deployment, page: Page, name: str) -> None:
     result = page.evaluate(USE_WEBSOCKET, [name, "client"])
     assert (result["protocol"], result["text"], result["binaryMatches"]) == ("chat.v2", "grüße 🌍", [True] * 3)
     assert result["close"][2], "the closing handshake is incomplete"

@@ -70,7 +70,7 @@ def route(rabbitmq: Cluster, vhost: str, redis_url: str, tmp_path: Path) -> Iter
         yield Route(mesh)
 
 
-def run(program: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [str(PROGRAMS / program), *arguments]
     return subprocess.run(command, env=environment({}), capture_output=True, text=True, timeout=300, check=False)
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from inspect import signature
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import redis
@@ -25,8 +25,6 @@ from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.protocol import topology
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.registry.redis.keys import RegistryKeys
-
-T = TypeVar("T")
 
 DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or (60 if os.environ.get("CI") else 15))
 SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
@@ -58,7 +56,7 @@ TEXTS = (
 class FuzzRandom(Random):
     """Generates random message parts."""
 
-    def cycle_shuffled(self, items: Sequence[T]) -> Iterator[T]:
+    def cycle_shuffled[T](self, items: Sequence[T]) -> Iterator[T]:
         """Yield all items in random order, repeatedly, so that none is skipped."""
         while True:
             yield from self.sample(items, len(items))

@@ -43,13 +43,13 @@ def start_two_orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, Proce
     return *pods, shop
 
 
-def start_held_call(threads: ThreadPoolExecutor, shop: SidecarProcess, method: str, name: str) -> "Future[PodResponse]":
+def start_held_call(threads: ThreadPoolExecutor, shop: SidecarProcess, method: str, name: str) -> Future[PodResponse]:
     """Start a call that blocks in the app until it is released."""
     headers = {"Meshq-Timeout": f"{DEADLINE_SECONDS:g}s"}
     return threads.submit(shop.call, "orders", f"/hold/{name}", method, headers, None, DEADLINE_SECONDS + 10)
 
 
-def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResponse:
+def wait_within_deadline(call: Future[PodResponse], started: float) -> PodResponse:
     response = call.result(DEADLINE_SECONDS + 10)
     assert time.monotonic() - started < DEADLINE_SECONDS + 2
     return response

@@ -11,7 +11,6 @@ from math import inf
 
 from redis import OutOfMemoryError, Redis
 
-from meshq_sidecar.peer_to_peer import tls
 from tests.fault.chaos.history import BROKER_INTERRUPTIONS, REDIS_FAULTS, Fault, Level
 from tests.fault.chaos.workload import CANARY_POD, FAILING_POD, SHOP_POD, Workload
 from tests.fault.peer_to_peer.faults import PEER_FAULTS, peer_fault, random_peer_faults
@@ -67,9 +66,7 @@ class ChaosMonkey:
 
     def run_single_faults(self, until: float) -> None:
         """Inject at least one long fault, and let the mesh recover from each. Those of a whole node come first."""
-        names = [*SINGLE_BROKER_FAULTS, *SINGLE_OTHER_FAULTS]
-        if tls.IS_SUPPORTED:
-            names.append("peer-cut")
+        names = [*SINGLE_BROKER_FAULTS, *SINGLE_OTHER_FAULTS, "peer-cut"]
         for name in cycle(self._shuffle(NODE_FAULTS) + self._shuffle(names)):
             level = "planned" if name in PLANNED_EVENTS else "one fault"
             self._run_round([name], level, seconds=self._random.uniform(*SINGLE_FAULT_SECONDS))
@@ -82,7 +79,7 @@ class ChaosMonkey:
         self._random.seed(self._seed)  # the number of single faults depends on the machine's speed
         broker_names = self._shuffle(WORSE_BROKER_FAULTS) + self._shuffle(SINGLE_BROKER_FAULTS)
         other_names = self._shuffle(WORSE_OTHER_FAULTS + SINGLE_OTHER_FAULTS)
-        with random_peer_faults(self._peer_sidecars, is_enabled=tls.IS_SUPPORTED, seed=self._seed):
+        with random_peer_faults(self._peer_sidecars, seed=self._seed):
             for names in zip(cycle(other_names), cycle(broker_names)):
                 self._run_round(names, level="worse", seconds=self._random.uniform(*OVERLAPPING_FAULT_SECONDS))
                 if time.monotonic() >= until:

@@ -1,7 +1,7 @@
 """Chaos test: random faults of nodes, the broker, Redis, sidecars and apps, under load. Its parts are in chaos/.
 
 `make soak SUITE=chaos SECONDS=600 SEED=7` is the long run, and the extended suite does a short one. A run prints the seed
-that selects its faults. Peer connections need Python 3.13, which `make soak` uses.
+that selects its faults.
 """
 
 import os
@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from meshq.core.registry.route_policy import Policy
-from meshq_sidecar.peer_to_peer import tls
 from tests.fault.chaos.checks import DETECTION_SECONDS, RECOVERY_SECONDS, check_final_states, check_losses
 from tests.fault.chaos.history import History
 from tests.fault.chaos.monkey import ChaosMonkey
@@ -98,7 +97,7 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         try:
             with (
                 call_path(deployment.mesh, caller, "fast", fast_path=True),
-                call_path(deployment.mesh, caller, "peers", fast_path=True, peer_to_peer=tls.IS_SUPPORTED),
+                call_path(deployment.mesh, caller, "peers", fast_path=True, peer_to_peer=True),
                 workload.running(),
             ):
                 started_at = time.monotonic()
@@ -115,5 +114,4 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         assert violations == {}
         wait_for_call_path(caller, "fast", fast_path=True)  # the caller has recovered
         wait_for_call_path(caller, "shared", fast_path=False)  # the policy has outlasted the faults
-        if tls.IS_SUPPORTED:
-            wait_for_peer_connection(caller, "peers")
+        wait_for_peer_connection(caller, "peers")

@@ -255,6 +255,6 @@ def _cancel_job(job_id: str, sidecar: SidecarProcess) -> Cancellation:
         response = http_request(
             sidecar.port, f"/v1/jobs/{job_id}", "DELETE", {"Meshq-Api": "1"}, timeout=CLIENT_TIMEOUT_SECONDS
         )
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return Cancellation(sent_at, time.monotonic(), status=0)
     return Cancellation(sent_at, time.monotonic(), response.status)

@@ -10,15 +10,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from meshq_sidecar.peer_to_peer import tls
 from tests.support.processes.pods import SidecarProcess
 from tests.support.servers.requirements import require_program, require_root
 
-PEER_MARKS = [
-    pytest.mark.long,
-    pytest.mark.peers,
-    pytest.mark.skipif(not tls.IS_SUPPORTED, reason="needs Python 3.13: run `make test-all SUITE=peers`"),
-]
+PEER_MARKS = [pytest.mark.long, pytest.mark.peers]
 PEER_FAULTS = {
     "cut": "tcp dport @ports reject with tcp reset; tcp sport @ports tcp flags & rst == 0 reject with tcp reset",
     "blocked": "tcp dport @ports drop; tcp sport @ports drop",

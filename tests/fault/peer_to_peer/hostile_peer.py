@@ -7,7 +7,7 @@ import struct
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
@@ -27,8 +27,6 @@ from meshq.core.protocol.introductions import (
 from meshq.core.protocol.message import Record, Request, RequestReplyOptions
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from tests.support.servers.processes import LOOPBACK
-
-T = TypeVar("T")
 
 PREFIX = struct.Struct(">BI")
 KEEP_ALIVE = PREFIX.pack(0, 0)
@@ -62,7 +60,7 @@ def pack_message(record: Record, routing_key: str = "") -> bytes:
     return PREFIX.pack(len(routing_key), len(body)) + routing_key.encode() + body
 
 
-def read_record(connection: socket.socket, record_type: type[T]) -> T:
+def read_record[T](connection: socket.socket, record_type: type[T]) -> T:
     """Return the next record of this type. Raise `ConnectionError` if the connection ends first."""
     while True:
         key_size, body_size = PREFIX.unpack(read_exactly(connection, PREFIX.size))
@@ -140,7 +138,7 @@ class HostilePeer:
         header = pika.BasicProperties(content_type=CONTENT_TYPE, correlation_id=CORRELATION_ID, **properties)
         (channel or self.channel).basic_publish(exchange, key, encode_introduction(frame), header)
 
-    def take_frame(self, frame_type: type[T]) -> T | None:
+    def take_frame[T](self, frame_type: type[T]) -> T | None:
         """Remove and return the oldest received frame of this type."""
         self.broker.process_data_events()
         for frame in self._frames:
@@ -149,7 +147,7 @@ class HostilePeer:
                 return frame
         return None
 
-    def wait_for_frame(self, frame_type: type[T], provoke: Callable[[], object] = lambda: None) -> T:
+    def wait_for_frame[T](self, frame_type: type[T], provoke: Callable[[], object] = lambda: None) -> T:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while (frame := self.take_frame(frame_type)) is None:
             assert time.monotonic() < deadline, f"no {frame_type.__name__} has arrived"

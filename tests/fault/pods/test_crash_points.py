@@ -283,7 +283,7 @@ class CrashRunner:
             "meshq_fast_path_fallbacks_total"
         )
 
-    async def _send(self, run: int) -> list["asyncio.Task[Response]"]:
+    async def _send(self, run: int) -> list[asyncio.Task[Response]]:
         sender = self._pods[SENDER]
         if self._scenario.spooled:
             asyncio.get_running_loop().call_later(2, self._harness.faults.outage("broker", sender).end)

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 import pytest
 import redis.asyncio
@@ -32,7 +31,6 @@ from tests.support.servers.redis_sets import (
 
 pytestmark = [pytest.mark.redis, pytest.mark.uvloop]
 
-T = TypeVar("T")
 
 TTL_MS = 1500
 LONG_TTL_MS = 60_000
@@ -56,7 +54,7 @@ async def registries(url: str, count: int = 2) -> AsyncIterator[list[RedisRegist
         yield made
 
 
-async def retry_until_available(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_available[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry a call while Redis is unavailable, as its callers must, and return the result."""
     never = asyncio.Event()
     while True:

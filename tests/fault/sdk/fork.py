@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from meshq import Mesh, SyncMesh
 
-# Python 3.12+ warns about this, but it is exactly the case under test.
+# Python warns about this, but it is exactly the case under test.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded, use of fork", DeprecationWarning)
 
 

@@ -176,7 +176,7 @@ class Shop(CaptureRules):
         selected = frozenset(instance for instance, labels in self._labels.items() if port.selects(instance, labels))
         return replace(port, ready=port.ready | (selected - self._unready), unready=selected & self._unready)
 
-    def call(self, operation: str = "GET /", port: int = ORDERS.port, **options: Any) -> "asyncio.Task[Response]":
+    def call(self, operation: str = "GET /", port: int = ORDERS.port, **options: Any) -> asyncio.Task[Response]:
         return self.harness.spawn(fetch(port, operation, host=CLUSTER_IP, **options))
 
     async def count_receivers(self, pods: Iterable[Pod], count: int = 60, **options: Any) -> list[int]:

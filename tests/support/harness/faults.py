@@ -56,7 +56,7 @@ class InjectedFault:
     """An injected fault. It lasts until `end`, or until the end of its `with` block."""
 
     kind: str
-    pod: "Pod | None"
+    pod: Pod | None
     """The affected pod. None affects every pod and the control plane."""
     target: str | None = None
     """The affected exchange, queue, registry method or store method. None affects all of them."""
@@ -86,12 +86,12 @@ class InjectedFault:
 class Crash:
     """A crash that `FaultInjector.crash` has armed. It is disarmed at the end of its `with` block."""
 
-    pods: Sequence["Pod"]
+    pods: Sequence[Pod]
     at: float
     on_crash: Callable[[], object]
     operations: list[str] = field(default_factory=list)
     """The pods' operations so far. After the crash, the last entry is the operation that it prevented."""
-    exits: "list[asyncio.Task[None]]" = field(default_factory=list)
+    exits: list[asyncio.Task[None]] = field(default_factory=list)
     """Empty until the crash. Then it has one task per pod, which ends when that pod has stopped."""
 
     def __enter__(self) -> Self:
@@ -104,7 +104,7 @@ class Crash:
 class FaultInjector:
     """Injects faults into one pod or, without `pod`, into all. Application faults are methods of App and AppRequest."""
 
-    def __init__(self, harness: "Harness") -> None:
+    def __init__(self, harness: Harness) -> None:
         self._harness = harness
         self._faults: dict[str, list[InjectedFault]] = {}
         self._crash: Crash | None = None
@@ -113,7 +113,7 @@ class FaultInjector:
         self.lookups: dict[str, Publication] = {}
         """The route lookups of all sidecars, by message ID."""
 
-    def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> InjectedFault:
+    def outage(self, dependency: Dependency, pod: Pod | None = None, *, method: str | None = None) -> InjectedFault:
         """Make a dependency unavailable. `method` limits a registry or store outage to one of its operations.
 
         A real RabbitMQ connection is cut, and reconnects by itself without waiting for the end of the fault.
@@ -133,12 +133,12 @@ class FaultInjector:
         return self._add(f"{dependency} error", None, method, value=error)
 
     def latency(
-        self, dependency: Literal["registry", "store", "redis"], seconds: float, pod: "Pod | None" = None
+        self, dependency: Literal["registry", "store", "redis"], seconds: float, pod: Pod | None = None
     ) -> InjectedFault:
         """Delay the result of each registry or store operation, or of each round trip to Redis, but not its effect."""
         return self._add(f"{dependency} latency", pod, value=seconds)
 
-    def partition_redis(self, pod: "Pod | None" = None) -> InjectedFault:
+    def partition_redis(self, pod: Pod | None = None) -> InjectedFault:
         """Drop all packets to and from Redis, so that requests time out. Needs `Harness.simulates_remote_redis`."""
         return self._add("redis partition", pod)
 
@@ -163,21 +163,21 @@ class FaultInjector:
         )
         return self._add("lost primary", None, value=primary)
 
-    def reset_redis_connections(self, pod: "Pod", rng: random.Random) -> InjectedFault:
+    def reset_redis_connections(self, pod: Pod, rng: random.Random) -> InjectedFault:
         """Fail a third of the round trips, after Redis has run none, some or all of their commands."""
         return self._add("redis resets", pod, value=rng)
 
     def fail_publishes(
-        self, outcome: PublishOutcome, pod: "Pod | None" = None, *, exchange: str | None = None, times: float = math.inf
+        self, outcome: PublishOutcome, pod: Pod | None = None, *, exchange: str | None = None, times: float = math.inf
     ) -> InjectedFault:
         """Drop publishes that wait for a confirm, and report `outcome` for them."""
         return self._add("publish", pod, exchange, value=outcome, remaining=times)
 
-    def deny(self, exchange: str, key: str, pod: "Pod | None" = None) -> InjectedFault:
+    def deny(self, exchange: str, key: str, pod: Pod | None = None) -> InjectedFault:
         """Reject publishes with this exchange and routing key, as RabbitMQ does if a permission is missing."""
         return self._add("denial", pod, f"{exchange} {key}")
 
-    def hold_confirms(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
+    def hold_confirms(self, pod: Pod | None = None, *, exchange: str | None = None) -> InjectedFault:
         """Let publishes reach the broker, but withhold their confirms until the fault ends."""
         return self._add("confirm", pod, exchange)
 
@@ -185,7 +185,7 @@ class FaultInjector:
         """Let publishes reach the broker, but report that their outcome is unknown, as after a leader change."""
         return self._add("lost confirm", None, remaining=times)
 
-    def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
+    def hold_publishes(self, pod: Pod | None = None, *, exchange: str | None = None) -> InjectedFault:
         """Keep publishes in `InjectedFault.held` for the test to complete. When the fault ends, the rest are sent."""
         fault = self._add("hold", pod, exchange)
 
@@ -209,19 +209,19 @@ class FaultInjector:
         notify_sidecars()
         return fault
 
-    def block_sends(self, pod: "Pod | None" = None) -> InjectedFault:
+    def block_sends(self, pod: Pod | None = None) -> InjectedFault:
         """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
         return self._add("send", pod)
 
-    def delay_messages(self, pod: "Pod | None" = None) -> InjectedFault:
+    def delay_messages(self, pod: Pod | None = None) -> InjectedFault:
         """Keep all that the sidecar publishes in transit until the fault ends, as a frozen broker node does."""
         return self._add("transit", pod)
 
-    def lose_messages(self, pod: "Pod | None" = None) -> InjectedFault:
+    def lose_messages(self, pod: Pod | None = None) -> InjectedFault:
         """Drop all that the sidecar publishes, while its connection appears to work."""
         return self._add("loss", pod)
 
-    def hold_deliveries(self, pod: "Pod | None" = None, *, queue: str | None = None) -> InjectedFault:
+    def hold_deliveries(self, pod: Pod | None = None, *, queue: str | None = None) -> InjectedFault:
         """Keep messages in transit from the broker to the sidecar until the fault ends."""
         return self._add("delivery", pod, queue)
 
@@ -233,7 +233,7 @@ class FaultInjector:
         await self._harness.until(lambda: deliveries)
         consumer.disconnect("injected crash")
 
-    def report_lost_sends(self, pod: "Pod", message_id: str | None = None) -> None:
+    def report_lost_sends(self, pod: Pod, message_id: str | None = None) -> None:
         """Notify the sidecar that a request-reply call, or any recent one, may not have reached its queue.
 
         RabbitMQ causes this with a nack, or when only the publishing connection is lost. Replies still arrive.
@@ -244,7 +244,7 @@ class FaultInjector:
         else:
             pod.broker._reply_handler.on_unconfirmed(message_id)
 
-    def crash(self, *pods: "Pod", at: int, on_crash: Callable[[], object] = lambda: None) -> Crash:
+    def crash(self, *pods: Pod, at: int, on_crash: Callable[[], object] = lambda: None) -> Crash:
         """Kill the pods together, just before their operation number `at`, counted from 1.
 
         Operations are publishes, confirms, deliveries, settlements, and both ends of store requests and disk commits.
@@ -253,7 +253,7 @@ class FaultInjector:
         self._crash = Crash(pods, at, on_crash)
         return self._crash
 
-    def survives(self, pod: "Pod | None", operation: str) -> bool:
+    def survives(self, pod: Pod | None, operation: str) -> bool:
         """Count an operation towards the armed crash, and return whether it takes place. None stands for any pod."""
         crash = self._crash
         if crash is not None and not crash.exits and (pod is None or pod in crash.pods):
@@ -320,7 +320,7 @@ class FaultInjector:
 
         return self._add("replication", None, on_end=[fail_over])
 
-    def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> InjectedFault | None:
+    def hit(self, kind: str, pod: Pod | None, target: str | None = None) -> InjectedFault | None:
         """Return the active fault that affects this operation, and count the hit."""
         for fault in self._faults.get(kind, ()):
             if fault.remaining and fault.pod in (None, pod) and fault.target in (None, target):
@@ -329,11 +329,11 @@ class FaultInjector:
                 return fault
         return None
 
-    def get_latency(self, dependency: str, pod: "Pod | None") -> float:
+    def get_latency(self, dependency: str, pod: Pod | None) -> float:
         faults = self._faults.get(f"{dependency} latency", ())
         return max([fault.value for fault in faults if fault.remaining and fault.pod in (None, pod)], default=0.0)
 
-    def _add(self, kind: str, pod: "Pod | None", target: str | None = None, **options: Any) -> InjectedFault:
+    def _add(self, kind: str, pod: Pod | None, target: str | None = None, **options: Any) -> InjectedFault:
         fault = InjectedFault(kind, pod, target, **options)
         self._faults.setdefault(kind, []).append(fault)
         return fault
@@ -342,7 +342,7 @@ class FaultInjector:
 class DeliveryProxy:
     """A delivery that a crashed sidecar can no longer settle."""
 
-    def __init__(self, delivery: Delivery, faults: FaultInjector, pod: "Pod") -> None:
+    def __init__(self, delivery: Delivery, faults: FaultInjector, pod: Pod) -> None:
         self._delivery = delivery
         self._faults = faults
         self._pod = pod
@@ -368,7 +368,7 @@ class DeliveryProxy:
 class BrokerProxy:
     """One sidecar's connection to the broker."""
 
-    def __init__(self, client: Any, faults: FaultInjector, pod: "Pod") -> None:
+    def __init__(self, client: Any, faults: FaultInjector, pod: Pod) -> None:
         self.published: list[Publication] = []
         """Every message that the sidecar has sent to the broker, except for route lookups and their replies."""
         self._client = client

@@ -45,7 +45,7 @@ class GrpcApp:
         self.handler: Callable[[HttpExchange], None] = self._exchanges.put_nowait
 
     @classmethod
-    async def start(cls, harness: Harness, port: int = 0, host: str = "127.0.0.1") -> "GrpcApp":
+    async def start(cls, harness: Harness, port: int = 0, host: str = "127.0.0.1") -> GrpcApp:
         app = cls(port or harness.network.new_port())
         await app.server.listen(host, app.port, app._handle)
         return app
@@ -65,7 +65,7 @@ def _get_channel(pod: Pod, address: tuple[str, int]) -> Http2Client:
 
 def call(
     pod: Pod, body: bytes | BodyStream = EMPTY_MESSAGE, address: tuple[str, int] | None = None, **metadata: str
-) -> "asyncio.Task[HttpResponse]":
+) -> asyncio.Task[HttpResponse]:
     """Call `orders`, on the same connection as the last call. In the names of `metadata`, `_` stands for `-`."""
     fields = {"host": "orders.mesh", "content_type": "application/grpc", **metadata}
     headers = [(name.replace("_", "-").encode(), value.encode()) for name, value in fields.items()]

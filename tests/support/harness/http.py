@@ -108,7 +108,7 @@ class AppRequest:
     body: bytes
     received_at: float
     """The event loop's time, in seconds."""
-    _connection: "_AppConnection" = field(repr=False)
+    _connection: _AppConnection = field(repr=False)
     responded: bool = False
 
     @property

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -41,13 +41,10 @@ from tests.support.harness.cli import CliResult
 from tests.support.harness.faults import Disk, FaultInjector
 from tests.support.harness.http import App, Response, fetch
 from tests.support.harness.network import Network
-from tests.support.harness.peers import replace_missing_tls
 from tests.support.harness.pod import Pod
 from tests.support.harness.redis import ClientProxy, EndpointProxy
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.virtual_time import VirtualLoop
-
-T = TypeVar("T")
 
 VIRTUAL_WAIT_TIMEOUT_SECONDS, REAL_WAIT_TIMEOUT_SECONDS = 600.0, 60.0
 """Seconds after which waiting for one event fails the test."""
@@ -195,7 +192,7 @@ class Harness:
         """Return when everything that is due now has happened. On a real broker, use `until` instead."""
         await asyncio.sleep(1e-6)
 
-    async def until(self, condition: Callable[[], T | Awaitable[T]]) -> T:
+    async def until[T](self, condition: Callable[[], T | Awaitable[T]]) -> T:
         """Let time pass until `condition`, which may be async, returns a true value, and return that value."""
         deadline, started_at = self.now + self._wait_timeout, self.now
         while True:
@@ -216,7 +213,7 @@ class Harness:
 
         await self.until(is_synced)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` in the background. It is cancelled at the end of the test."""
         task = asyncio.ensure_future(work)
         self._tasks.append(task)
@@ -390,7 +387,7 @@ class Harness:
 
     # --- running a test -----------------------------------------------------------------------------------------------
 
-    def run(self, test: Callable[[], Awaitable[T]], *, seed: int = 0) -> T:
+    def run[T](self, test: Callable[[], Awaitable[T]], *, seed: int = 0) -> T:
         """Run `test` on a new event loop, then stop everything. In virtual time, `seed` determines all random values."""
         with pytest.MonkeyPatch.context() as patch:
             make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop
@@ -404,7 +401,6 @@ class Harness:
                 patch.setattr(rules, "SOCKET_TABLES", ())  # the machine's sockets are not the pod's
                 patch.setattr(rules, "had_recent_connection", lambda _: False)
             patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
-            replace_missing_tls(patch)
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]
             for name in ("meshq", "meshq_sidecar"):
@@ -419,7 +415,7 @@ class Harness:
             raise BaseExceptionGroup("unhandled exceptions in the mesh", self.exceptions)
         return result
 
-    async def _run(self, test: Callable[[], Awaitable[T]], patch: pytest.MonkeyPatch) -> T:
+    async def _run[T](self, test: Callable[[], Awaitable[T]], patch: pytest.MonkeyPatch) -> T:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: self.exceptions.append(context.get("exception") or RuntimeError(context["message"]))
         )

@@ -39,7 +39,7 @@ class MemorySocket:
     def fileno(self) -> int:
         return -1
 
-    def dup(self) -> "MemorySocket":
+    def dup(self) -> MemorySocket:
         return self
 
     def accept(self) -> None:
@@ -52,7 +52,7 @@ class MemorySocket:
 
 class MemoryTransport(InMemoryTransport):
     def __init__(
-        self, protocol: asyncio.BaseProtocol, local: tuple[str, int], peer: tuple[str, int], network: "Network"
+        self, protocol: asyncio.BaseProtocol, local: tuple[str, int], peer: tuple[str, int], network: Network
     ) -> None:
         super().__init__(protocol)
         self._network = network

@@ -26,7 +26,7 @@ class Pod:
     app: App
     """Absent if the pod only calls out or serves with the SDK."""
 
-    def __init__(self, harness: "Harness", environment: Mapping[str, str], user: str, app: App | None) -> None:
+    def __init__(self, harness: Harness, environment: Mapping[str, str], user: str, app: App | None) -> None:
         self.harness = harness
         self._settings = settings = with_instance_defaults(load_settings(environment))
         self.service, self.instance = settings.service, settings.instance
@@ -50,24 +50,24 @@ class Pod:
     def __repr__(self) -> str:
         return f"<Pod {self.instance}>"
 
-    def request(self, operation: str, *, port: int | None = None, **options: Any) -> "asyncio.Task[Response]":
+    def request(self, operation: str, *, port: int | None = None, **options: Any) -> asyncio.Task[Response]:
         """Send any request to the sidecar's application port, or to another `port`."""
         return self.harness.spawn(fetch(port or self.port, operation, **options))
 
-    def api(self, operation: str, *, headers: Mapping[str, str] = {}, **options: Any) -> "asyncio.Task[Response]":
+    def api(self, operation: str, *, headers: Mapping[str, str] = {}, **options: Any) -> asyncio.Task[Response]:
         """Send a request that may change the sidecar's state: it has the CSRF protection header."""
         return self.request(operation, headers={"Meshq-Api": "1", **headers}, **options)
 
-    def admin(self, operation: str, **options: Any) -> "asyncio.Task[Response]":
+    def admin(self, operation: str, **options: Any) -> asyncio.Task[Response]:
         """Send a request to the sidecar's admin port."""
         return self.request(operation, port=self.admin_port, **options)
 
-    def call(self, address: str, operation: str = "GET /", **options: Any) -> "asyncio.Task[Response]":
+    def call(self, address: str, operation: str = "GET /", **options: Any) -> asyncio.Task[Response]:
         """Make a request-reply call."""
         method, _, target = operation.partition(" ")
         return self.request(f"{method} /v1/call/{address}{target}", **options)
 
-    def publish(self, event: str, **options: Any) -> "asyncio.Task[Response]":
+    def publish(self, event: str, **options: Any) -> asyncio.Task[Response]:
         return self.request(f"POST /v1/publish/{event}", **options)
 
     async def send(self, address: str, operation: str = "POST /", *, headers: HeaderItems = (), **options: Any) -> str:
@@ -156,7 +156,7 @@ class Pod:
         self.running = True
         await self._sidecar.start()
 
-    def terminate(self) -> "asyncio.Task[None]":
+    def terminate(self) -> asyncio.Task[None]:
         """Send SIGTERM. The task ends when the sidecar has drained and exited."""
 
         async def drain_and_stop() -> None:

@@ -38,7 +38,7 @@ class LostPrimary:
 
     def __init__(
         self,
-        harness: "Harness",
+        harness: Harness,
         rng: random.Random,
         *,
         election_seconds: float,
@@ -53,7 +53,7 @@ class LostPrimary:
         self._is_silent = is_silent
         self._lag_seconds: dict[Pod | None, float] = {}
 
-    def is_used_by(self, pod: "Pod | None") -> bool:
+    def is_used_by(self, pod: Pod | None) -> bool:
         if pod not in self._lag_seconds:
             self._lag_seconds[pod] = self._rng.uniform(0, self._max_lag_seconds)
         return self._harness.now < self._promoted_at + self._lag_seconds[pod]
@@ -77,7 +77,7 @@ class LostPrimary:
 class EndpointProxy:
     """The harness's Redis, as one client of one process reaches it. A `pod` of None stands for the control plane."""
 
-    def __init__(self, harness: "Harness", client: Client, pod: "Pod | None") -> None:
+    def __init__(self, harness: Harness, client: Client, pod: Pod | None) -> None:
         self.server = harness.redis
         self.faults = harness.faults
         self.client = client
@@ -85,7 +85,7 @@ class EndpointProxy:
         self.location = self.server.location
         self.is_remote = harness.simulates_remote_redis
 
-    def connect(self, timeout: float, *, single_connection: bool = False) -> "ConnectionProxy":
+    def connect(self, timeout: float, *, single_connection: bool = False) -> ConnectionProxy:
         return ConnectionProxy(self, timeout, single_connection=single_connection)
 
     def describe_error(self, error: BaseException, timeout: float) -> str:
@@ -151,7 +151,7 @@ class ConnectionProxy:
 class ClientProxy:
     """A registry or store client that records its operations, and lets a test fail or delay them one by one."""
 
-    def __init__(self, name: Client, client: Any, faults: "FaultInjector", pod: "Pod | None") -> None:
+    def __init__(self, name: Client, client: Any, faults: FaultInjector, pod: Pod | None) -> None:
         self.calls: list[str] = []
         """The names of all operations so far, including failed ones."""
         self._name = name
@@ -159,10 +159,10 @@ class ClientProxy:
         self._faults = faults
         self._pod = pod
 
-    def open_watch(self) -> "ClientProxy":
+    def open_watch(self) -> ClientProxy:
         return self._wrap(self._client.open_watch())
 
-    def _wrap(self, part: Any) -> "ClientProxy":
+    def _wrap(self, part: Any) -> ClientProxy:
         """Return a proxy for a part of the client, whose operations count as the client's own."""
         proxy = ClientProxy(self._name, part, self._faults, self._pod)
         proxy.calls = self.calls

@@ -43,7 +43,7 @@ class CliDriver:
         self._folder = folder
         self._env = env
 
-    def run(self, *arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return run_meshq(*arguments, cwd=self._folder, stdin=stdin, **self._env)
 
     def run_ok(self, *arguments: str, stdin: str = "") -> str:

@@ -106,7 +106,7 @@ def meshq_command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "meshq", *arguments]
 
 
-def run_meshq(*arguments: str, cwd: Path, stdin: str = "", **env: str) -> "subprocess.CompletedProcess[str]":
+def run_meshq(*arguments: str, cwd: Path, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
     """Run a command to completion.
 
     It runs in this process, because starting Python costs half a second of CPU time. Commands that handle signals get a
@@ -276,5 +276,5 @@ def _is_alive(pid: int) -> bool:
         return state.stdout.strip()[:1] not in ("", "Z")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

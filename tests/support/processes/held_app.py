@@ -190,7 +190,7 @@ class Handler(BaseHTTPRequestHandler):
             with closing(HTTPConnection(url.netloc, timeout=timeout)) as sidecar:
                 sidecar.request("POST", url.path, headers=headers)
                 return sidecar.getresponse().status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = dispatch

@@ -114,7 +114,7 @@ class SidecarProcess:
     def log(self) -> Path:
         return self._process.log
 
-    def start(self) -> "SidecarProcess":
+    def start(self) -> SidecarProcess:
         self._process.start()
         return self
 
@@ -165,7 +165,7 @@ class SidecarProcess:
         """Return the status of each /readyz check (`ok` if it passes), or {} if the port does not respond."""
         try:
             response = http_request(self.admin_port, "/readyz", timeout=5)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return {}
         checks: dict[str, str] = json.loads(response.body)["checks"]
         assert response.status == (200 if all(text == "ok" for text in checks.values()) else 503)
@@ -180,7 +180,7 @@ class SidecarProcess:
     def is_consuming(self) -> bool:
         return self.ready and bool(json.loads(http_request(self.port, "/v1/self").body)["consuming"])
 
-    def wait_ready(self, timeout: float = WAIT_TIMEOUT_SECONDS) -> "SidecarProcess":
+    def wait_ready(self, timeout: float = WAIT_TIMEOUT_SECONDS) -> SidecarProcess:
         self.wait(lambda: self.ready, "ready", timeout)
         return self
 
@@ -268,11 +268,11 @@ class AppProcess:
         command = [sys.executable, "-m", "tests.support.processes.held_app", str(self.port), str(journal)]
         self._process = ServerProcess(command, log, environment({}))
 
-    def start(self) -> "AppProcess":
+    def start(self) -> AppProcess:
         self._process.start()
         return self
 
-    def wait_ready(self) -> "AppProcess":
+    def wait_ready(self) -> AppProcess:
         wait_for(lambda: is_listening(self.port), WAIT_TIMEOUT_SECONDS, "the app", poll=0.02)
         return self
 

@@ -92,7 +92,7 @@ class KedaClient:
         return bool(self._client.IsActive(self._ref(service), timeout=WAIT_TIMEOUT_SECONDS).result)
 
     @contextmanager
-    def stream(self, service: str) -> Iterator["IsActiveStream"]:
+    def stream(self, service: str) -> Iterator[IsActiveStream]:
         call = self._client.StreamIsActive(self._ref(service))
         stream = IsActiveStream(call)
         try:
@@ -168,7 +168,7 @@ class SignalsHttpClient:
         """Topic -> its row of /v1/scale; {} while there is none."""
         try:
             response = self.get("/v1/scale")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return {}
         return {row["topic"]: row for row in json.loads(response.body)} if response.status == 200 else {}
 
@@ -209,11 +209,11 @@ class SignalsProcess(SignalsHttpClient):
     def running(self) -> bool:
         return self._process.running
 
-    def start(self) -> "SignalsProcess":
+    def start(self) -> SignalsProcess:
         self._process.start()
         return self
 
-    def wait_ready(self) -> "SignalsProcess":
+    def wait_ready(self) -> SignalsProcess:
         self.wait(self._is_ready, "ready")
         return self
 

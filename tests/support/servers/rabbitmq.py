@@ -191,7 +191,7 @@ class Cluster:
     def _is_healthy(self) -> bool:
         try:
             nodes = self.management.request("GET", "nodes", timeout=5)
-        except (OSError, ManagementApiError):
+        except OSError, ManagementApiError:
             return False
         all_running = len(nodes) >= len(self.nodes) and all(n.get("running") and not n.get("partitions") for n in nodes)
         return all_running and all(
@@ -283,7 +283,7 @@ class LocalNode:
             [*self._firewall.command_prefix, str(script)], folder / "output", self._env, folder
         )
 
-    def configure(self, seed: "LocalNode", settings: str) -> None:
+    def configure(self, seed: LocalNode, settings: str) -> None:
         """Write the node's configuration, including the lines in `settings`.
 
         `seed` forms the cluster alone, and the others join it. With the usual full peer list, nodes that start together

@@ -240,7 +240,7 @@ def test_dev_accepts_external_broker_without_external_registry(empty_folder: Pat
 
 @pytest.mark.slow
 def test_python_m_meshq_prints_version_help_and_usage_errors() -> None:
-    def meshq(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def meshq(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "meshq", *arguments]
         return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
 

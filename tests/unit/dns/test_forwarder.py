@@ -237,7 +237,7 @@ async def test_servfail_is_returned_after_total_timeout(monkeypatch: pytest.Monk
 # --- concurrent queries -----------------------------------------------------------------------------------------------
 
 
-async def start_queries(harness: RunningDnsServer, names: list[str]) -> list["asyncio.Task[dns.message.Message]"]:
+async def start_queries(harness: RunningDnsServer, names: list[str]) -> list[asyncio.Task[dns.message.Message]]:
     return [asyncio.ensure_future(harness.query(name)) for name in names]
 
 

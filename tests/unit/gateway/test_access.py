@@ -237,7 +237,9 @@ def create_token(
     key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, key_id: str = "k1", algorithm: str = "ES256", **claims: object
 ) -> bytes:
     body = {"iss": "https://login.example/", "sub": "ann", "aud": "shop", "exp": 4e9, "roles": ["a", "b"], **claims}
-    return jwt.encode({k: v for k, v in body.items() if v}, key, algorithm, {"kid": key_id}).encode()
+    return jwt.encode(
+        {k: v for k, v in body.items() if v}, jwt.Key.load(key, algorithm), algorithm, {"kid": key_id}
+    ).encode()
 
 
 def write_keys(file: Path, **keys: ec.EllipticCurvePrivateKey) -> None:
@@ -265,6 +267,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         (b"X-User", b"ann"),
         (b"X-Roles", rb'["a","b","c\u002cadmin"]'),
     ]
+    secret = jwt.Key.load("secret-secret-secret-secret-secret-s", "HS256")
     for wrong, expected in (
         (create_token(other), "Signature verification failed"),
         (create_token(key, "k2"), "the signing key is not in the issuer's JWKS"),
@@ -272,13 +275,11 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         (create_token(key, exp=None), "exp"),
         (create_token(key, aud="other"), "Audience"),
         (create_token(key, iss="https://evil.example/"), "issuer"),
-        (
-            jwt.encode({"sub": "ann"}, "secret-secret-secret-secret-secret-s", "HS256", {"kid": "secret"}).encode(),
-            "the signing key",
-        ),
+        (jwt.encode({"sub": "ann"}, secret, "HS256", {"kid": "secret"}).encode(), "the signing key"),
+        (jwt.encode({"sub": "ann"}, secret, "HS256", {"kid": "k1"}).encode(), "does not allow the token's algorithm"),
         (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
         (b"x.y.z", ""),
-        (jwt.encode({}, key, "ES256", {"kid": "k1", "crit": ["\ud800"]}).encode(), ""),
+        (jwt.encode({}, jwt.Key.load(key, "ES256"), "ES256", {"kid": "k1", "crit": ["\ud800"]}).encode(), ""),
     ):
         rejection = access_guard.admit([(b"Authorization", b"Bearer " + wrong)], "::1")
         assert isinstance(rejection, HttpResponse)

@@ -611,7 +611,7 @@ async def test_listener_with_client_ca_requires_valid_client_certificate(tmp_pat
         try:
             client.send(b"GET / HTTP/1.1\r\nHost: shop.example\r\nClient-Cert: :Zm9yZ2Vk:\r\n\r\n")
             response = await client.read_response()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return None
         finally:
             await client.close()

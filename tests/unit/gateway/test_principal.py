@@ -31,7 +31,7 @@ KEY = ec.generate_private_key(ec.SECP256R1())
 
 
 def bearer(**claims: str) -> str:
-    return "Authorization: Bearer " + jwt.encode({"iss": "login", "exp": 2**33, **claims}, KEY, "ES256")
+    return "Authorization: Bearer " + jwt.encode({"iss": "login", "exp": 2**33, **claims}, jwt.Key.load(KEY, "ES256"))
 
 
 def authorize(exchange: HttpExchange) -> None:

@@ -11,7 +11,7 @@ from meshq.runtime.tls import ReloadingTlsContext, ServerTlsFiles, load_server_f
 
 
 def shake_hands(client_context: ssl.SSLContext, secret: Path, host: str) -> None:
-    client_context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
+    client_context.verify_flags |= ssl.VERIFY_X509_STRICT  # as in `ssl.create_default_context`
     server_context = load_server_files(ServerTlsFiles(secret / "tls.crt", secret / "tls.key")).context
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server, server_hostname=host)

@@ -153,7 +153,7 @@ def test_frame_reader_raises_only_decode_error(data: list[bytes]) -> None:
 class TrackedRequest:
     """The test's record of one request."""
 
-    def __init__(self, side: "Side", number: int, size: int) -> None:
+    def __init__(self, side: Side, number: int, size: int) -> None:
         self.side = side
         self.body = b"%d:" % number + bytes(size)
         self.cancel: Callable[[], None] = lambda: None
@@ -169,7 +169,7 @@ class TrackedRequest:
 
 
 class Side:
-    def __init__(self, model: "LinkModel", granted: int) -> None:
+    def __init__(self, model: LinkModel, granted: int) -> None:
         self.model = model
         self.granted = granted
         self.link = Link(self.on_request, max_concurrent_requests=granted)

@@ -1,14 +1,17 @@
 """Serving any ASGI application over the link."""
 
 import asyncio
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import pytest
-from fastapi import FastAPI, Request
+from fastapi import Depends, FastAPI, Request
 from starlette.types import Receive, Scope, Send
 
-from meshq import AppError, Context, MeshError, Reply, Service
+from meshq import AppError, Context, MeshError, Operation, Reply, Service
 from meshq.testing import TestMesh
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, MutableMapping
 
 START = {"type": "http.response.start", "status": 200, "headers": [(b"set-cookie", b"a=1"), (b"content-length", b"4")]}
 
@@ -118,3 +121,27 @@ async def test_asgi_app_with_a_varargs_signature_is_not_mistaken_for_wsgi() -> N
     async with TestMesh() as mesh:
         await mesh.serve(lambda *args, **kwargs: app(*args, **kwargs), name="orders")
         assert await mesh.client("shop").call("orders", "GET /") == "tea"
+
+
+async def test_annotations_may_name_types_that_only_a_type_checker_imports() -> None:
+    files = Service("files")
+
+    def authenticate() -> str:
+        return "ann"
+
+    @files.post("/route")
+    def route(body: bytes, user: Annotated[Hashable, Depends(authenticate)]) -> bytes:
+        return f"{user} ".encode() + body
+
+    @files.implement(Operation("files", "POST /operation", body=str, returns=str))
+    def operation(text: str, user: Annotated[Hashable, Depends(authenticate)]) -> Hashable:
+        return f"{user} {text}"
+
+    async def app(scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
+        await files(scope, receive, send)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="files")
+        shop = mesh.client("shop")
+        assert await shop.call("files", "POST /route", b"a") == b"ann a"
+        assert await shop.call("files", "POST /operation", "a") == "ann a"

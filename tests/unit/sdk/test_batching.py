@@ -78,7 +78,6 @@ def test_batches_run_outside_the_callers_context_on_any_event_loop() -> None:
     assert [asyncio.run(read_tenant(item)) for item in range(2)] == ["", ""]
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="requires Python 3.12")
 def test_batch_runs_with_an_eager_task_factory() -> None:
     @batch(max_size=1)
     async def negate(items: list[int]) -> list[int]:

@@ -87,13 +87,13 @@ def test_sdk_works_at_process_exit_after_fork_and_in_non_main_thread(
 
 
 def test_unclosed_loop_thread_stops_when_garbage_collected() -> None:
-    async def waits() -> AsyncGenerator[None, None]:
+    async def waits() -> AsyncGenerator[None]:
         try:
             yield
         finally:
             closed.set()
 
-    async def connect() -> AsyncGenerator[None, None]:
+    async def connect() -> AsyncGenerator[None]:
         connection = waits()
         await anext(connection)
         return connection

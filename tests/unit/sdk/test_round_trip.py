@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -16,8 +16,6 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, PlainVal
 from meshq import AppError, Operation, Service
 from meshq.sdk.bodies import JSON_CONTENT_TYPE, MSGPACK_CONTENT_TYPE, TypedBody, decode, encode
 from meshq.testing import TestMesh
-
-T = TypeVar("T")
 
 
 class Patch(BaseModel):
@@ -39,7 +37,7 @@ class Dog(BaseModel):
     kind: Literal["dog"] = "dog"
 
 
-class Box(BaseModel, Generic[T], extra="allow"):
+class Box[T](BaseModel, extra="allow"):
     item: T
 
 

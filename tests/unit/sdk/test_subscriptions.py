@@ -29,7 +29,7 @@ def with_upgrades(seen: list[Any]) -> Service:
         return V3(**old)
 
     @orders.on("payments.settled@3", mode="ordered")
-    async def settled(event: "V3", ctx: Context, currency: Annotated[str, Depends(lambda: "EUR")]) -> None:
+    async def settled(event: V3, ctx: Context, currency: Annotated[str, Depends(lambda: "EUR")]) -> None:
         seen.append((ctx.topic, event, currency))
 
     @orders.upgrade("payments.settled", 1, 2)
@@ -183,7 +183,7 @@ def test_validation_constraints_on_scalar_event_parameter_are_enforced() -> None
     orders = Service("orders")
 
     @orders.on("a.b")
-    def handle(cents: Annotated[int, Field(gt=0)]) -> "OnlyForTypeCheckers": ...  # type: ignore[name-defined]  # noqa: F821
+    def handle(cents: Annotated[int, Field(gt=0)]) -> OnlyForTypeCheckers: ...  # type: ignore[name-defined]  # noqa: F821
 
     assert [TestClient(orders).post("/.meshq/on/a-b-v1", json=cents).status_code for cents in (1, -1)] == [204, 422]
 

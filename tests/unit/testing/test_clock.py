@@ -150,7 +150,7 @@ async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_er
     async def body() -> None:
         async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
-            # The job outlasts the drain, whose timeout then expires in a cancelled task. See `TimeLimit`.
+            # The job outlasts the drain, whose timeout then expires in a cancelled task.
             await mesh.client("web").send("orders", "POST /wait?seconds=50")
             await asyncio.sleep(50)
 

@@ -11,7 +11,7 @@ from meshq.testing import MeshStalledError, SyncTestMesh
 pytestmark = pytest.mark.slow
 
 
-def build_orders_service(billing: "list[SyncMesh]") -> Service:
+def build_orders_service(billing: list[SyncMesh]) -> Service:
     orders = Service("orders")
 
     @orders.post("/create")

@@ -89,7 +89,7 @@ async def calls(mesh: Mesh, order: Order) -> None:
     assert_type(fates, list[Published])
     assert_type(fates[0].problem, MeshError | None)
 
-    assert_type(mesh.watch("orders"), AsyncGenerator[ServiceView, None])
+    assert_type(mesh.watch("orders"), AsyncGenerator[ServiceView])
     async for change in mesh.watch("orders"):
         assert_type(change, ServiceView)
         assert_type(change.versions, tuple[VersionView, ...])

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from redis._parsers import _AsyncRESP2Parser
 from redis.asyncio import Redis
@@ -265,10 +265,7 @@ def build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | N
     }
 
 
-T = TypeVar("T")
-
-
-async def gather_fastest_results(requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
+async def gather_fastest_results[T](requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
     """Run the requests concurrently, and return the results of those that succeed promptly.
 
     After the first success, waiting stops as soon as no further request completes within `grace_seconds`. If all

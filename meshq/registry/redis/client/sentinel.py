@@ -156,7 +156,7 @@ class SentinelClient:
         other_servers = {address for reply in replies for address in reply} - {primary.address}
         return [primary.address, *sorted(other_servers)]
 
-    def _get_session(self) -> "_Session":
+    def _get_session(self) -> _Session:
         if self._user_count == 0:
             raise ConnectionError("the connection is closed")
         if self._session is None:

@@ -299,7 +299,7 @@ class RedisJobHistory:
             for index_kind in _select_indexes(query):
                 try:
                     matches, history_gaps = await self._scan(history, index_kind, remaining_query, now_ms)
-                except (StoreDataError, ValueError):
+                except StoreDataError, ValueError:
                     gaps.append(HistoryGaps(missed_ms=now_ms))
                     continue
                 jobs |= _index_jobs(matches)
@@ -321,7 +321,7 @@ class RedisJobHistory:
             service, _, _ = history.partition("/")
             try:
                 jobs, gaps = await self._scan(history, index_kind, page_query, now_ms)
-            except (StoreDataError, ValueError):
+            except StoreDataError, ValueError:
                 yield ScannedJobs(service, jobs=[], gaps=HistoryGaps(missed_ms=now_ms))
                 continue
             job_count += len(jobs)
@@ -498,5 +498,5 @@ def decode_job_record(value: bytes) -> JobRecord | None:
     """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
     try:
         return _RECORD_DECODER.decode(value)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None

@@ -24,7 +24,7 @@ class DirectPlace:
 
     __slots__ = ("_line", "is_open", "joined_at", "slot", "turn")
 
-    def __init__(self, line: "DirectLine", slot: Place) -> None:
+    def __init__(self, line: DirectLine, slot: Place) -> None:
         self._line = line
         self.slot = slot
         self.is_open = False

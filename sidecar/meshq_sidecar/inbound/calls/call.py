@@ -25,7 +25,7 @@ class InboundCall:
     """Set if the call must end early: it is dropped (`CancelRequest`) or returned to its caller (`ReturnCall`)."""
     cancelled_at: float | None = None
     """When the caller stopped waiting, on the event loop's clock."""
-    task: "asyncio.Task[object] | None" = None
+    task: asyncio.Task[object] | None = None
     """The call's task, while the layer `decide` can handle its cancellation."""
     idle_since: float | None = None
     """When a gRPC stream or a direct upload gave up its slot before its response had begun, in monotonic seconds."""

@@ -169,7 +169,7 @@ class DeliveryHandle:
             self.ack()
         return is_settled
 
-    def adopt(self, other: "DeliveryHandle", *, is_ordered: bool) -> bool:
+    def adopt(self, other: DeliveryHandle, *, is_ordered: bool) -> bool:
         """Take over the delivery of `other` if it is this message's redelivery or copy. Return whether it is."""
         if self._is_acknowledged:  # its task is only cleaning up, and would leave the new delivery unsettled
             return False

@@ -48,7 +48,7 @@ class Message(Struct, frozen=True, kw_only=True):
     """Whether the app's response may exceed MESHQ_MAX_BODY."""
     call: InboundCall | None = None
     """Set for a request-reply call."""
-    slot: "Slot | None" = None
+    slot: Slot | None = None
     """The slot that a durable message has obtained before it reaches the layer `admit`."""
 
     def get_arrival(self, clock: Clock) -> Arrival | None:

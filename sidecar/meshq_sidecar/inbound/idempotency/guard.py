@@ -212,7 +212,7 @@ class IdempotencyGuard:
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
                 result = self._to_acquire_result(await self._wait_for_key(token, on_wait), token)
-        except (asyncio.CancelledError, StoreUnavailableError):
+        except asyncio.CancelledError, StoreUnavailableError:
             self._track_unconfirmed_lease(token)
             raise
         except Exception:  # no error may leave a message waiting forever

@@ -38,7 +38,7 @@ MAX_EXTENSION_INTERVAL_SECONDS = 60.0
 class Child:
     """A job that a running job has sent to the major version `major` of `service`."""
 
-    parent: "Parent"
+    parent: Parent
     id: str
     service: str
     major: int

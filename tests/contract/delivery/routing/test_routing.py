@@ -21,7 +21,7 @@ async def start_versions(harness: Harness) -> tuple[Pod, Pod, Pod]:
     return await harness.start_client("checkout"), first, second
 
 
-def call_all(checkout: Pod, numbers: range, headers: dict[str, str]) -> "asyncio.Future[list[Response]]":
+def call_all(checkout: Pod, numbers: range, headers: dict[str, str]) -> asyncio.Future[list[Response]]:
     return asyncio.gather(*(checkout.call("orders", "POST /", body=b"%d" % n, headers=headers) for n in numbers))
 
 

@@ -21,7 +21,7 @@ SHORT_TIMEOUT_SECONDS = 0.02
 class Connection(ScriptedBroker):
     """The broker's end of a connection. It confirms every method that the cluster does not ignore."""
 
-    def __init__(self, cluster: "Cluster") -> None:
+    def __init__(self, cluster: Cluster) -> None:
         super().__init__()
         self.cluster = cluster
         self.methods: list[Any] = []

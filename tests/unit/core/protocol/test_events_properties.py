@@ -127,7 +127,11 @@ def test_event_address_parser_raises_only_invalid_name_error(text: str) -> None:
 
 # --- patterns: topic exchange matching against a reference implementation ---------------------------------------------
 
-PATTERN = st.lists(LABEL | st.sampled_from(["*", "**", "#"]), min_size=1, max_size=4).map(".".join)
+PATTERN = (
+    st.lists(LABEL | st.sampled_from(["*", "**", "#"]), min_size=1, max_size=4)
+    .filter(lambda labels: labels.count("**") + labels.count("#") <= 2)  # the parser rejects more
+    .map(".".join)
+)
 
 
 def reference_matches(pattern: list[str], labels: list[str]) -> bool:

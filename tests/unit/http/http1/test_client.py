@@ -46,7 +46,7 @@ class FakeApp:
         try:
             await self._script(peer, number)
             await peer.read_to_eof()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # the client disconnected
         except AssertionError as error:
             self.errors.append(error)

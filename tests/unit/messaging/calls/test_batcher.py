@@ -31,7 +31,7 @@ def batches(pod: Pod) -> list[list[str]]:
     return list(filter(None, requests))
 
 
-def start_calls(pod: Pod, count: int, **options: Any) -> "asyncio.Future[Any]":
+def start_calls(pod: Pod, count: int, **options: Any) -> asyncio.Future[Any]:
     return asyncio.gather(*(pod.call("orders", f"GET /{number}", **options) for number in range(count)))
 
 

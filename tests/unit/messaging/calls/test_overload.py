@@ -57,7 +57,7 @@ async def overload(harness: Harness, call: Callable[[], Awaitable[Response]], fa
     return len(successes) * CALL_SECONDS / (slots * measured_seconds)
 
 
-def call_in_order(shop: Pod, count: int, **options: Any) -> "list[asyncio.Task[Response]]":
+def call_in_order(shop: Pod, count: int, **options: Any) -> list[asyncio.Task[Response]]:
     return [shop.call("orders", f"POST /{number}", **options) for number in range(count)]
 
 
@@ -363,7 +363,7 @@ async def test_backlog_waits_at_the_callers_while_the_called_sidecar_is_out_of_c
     orders.app.respond_with()
     callers = [await harness.start_client("shop") for _ in range(4)]
 
-    async def unblock_backlog(calls_per_caller: int) -> "list[asyncio.Task[Response]]":
+    async def unblock_backlog(calls_per_caller: int) -> list[asyncio.Task[Response]]:
         await orders.api("POST /v1/self/pause")
         await harness.sync()
         calls = [call for shop in callers for call in call_in_order(shop, calls_per_caller)]

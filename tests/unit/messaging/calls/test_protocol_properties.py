@@ -121,7 +121,7 @@ class Scenario:
         pending = caller.call(address, f"{call.method} {call.target}", headers=headers)
         try:
             call.response = await asyncio.wait_for(pending, call.disconnect_after or 2 * LONG_TIMEOUT_SECONDS)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             call.response = None
         call.ended_at = self._harness.now
 

@@ -491,7 +491,7 @@ async def test_call_waits_for_the_first_pod_of_a_new_service(harness: Harness, m
 
 
 @asynccontextmanager
-async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream]"]]:
+async def open_connection() -> AsyncIterator[tuple[Stream, asyncio.Queue[Stream]]]:
     """Yield a captured connection, and the connections that arrive at its original destination."""
     accepted = asyncio.Queue[Stream]()
     writers = []

@@ -40,7 +40,7 @@ class Worker:
         self.link.connection_made(self.writer.transport)
         self.link.data_received(hello)
 
-    def send(self, operation: str, headers: Headers | None = None, body: bytes | None = None) -> "asyncio.Future[Any]":
+    def send(self, operation: str, headers: Headers | None = None, body: bytes | None = None) -> asyncio.Future[Any]:
         method, _, target = operation.encode().partition(b" ")
         outcome = asyncio.get_running_loop().create_future()
         self.link.request(HttpRequest(method, target, headers or [], body), None, outcome.set_result)

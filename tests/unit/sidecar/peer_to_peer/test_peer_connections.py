@@ -10,7 +10,7 @@ from meshq_sidecar.peer_to_peer import table, tls
 from tests.support.harness import Harness, Pod
 from tests.support.harness.calls import chunk, stream_head
 
-pytestmark = [pytest.mark.peers, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 MEGABYTE = bytes(range(256)) * 4096
 
@@ -248,7 +248,7 @@ async def test_python_without_pre_shared_keys_uses_the_broker(harness: Harness) 
         shop, orders = await start_mesh(harness)
         await make_calls(shop, orders)
     assert not is_listening(orders)
-    assert sum("Python 3.13" in record.getMessage() for record in harness.logs) == 2
+    assert sum("lacks pre-shared keys" in record.getMessage() for record in harness.logs) == 2
 
 
 async def test_connection_ends_within_a_minute_without_renewals(harness: Harness) -> None:

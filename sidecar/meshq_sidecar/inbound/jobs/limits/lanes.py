@@ -50,7 +50,7 @@ class LimitedJob:
     deadline_ms: int | None
     deferral: Defer | None
     """Restores the job's record. None if the job has no record."""
-    lane: "Lane | None" = None
+    lane: Lane | None = None
 
 
 class LaneKey(NamedTuple):

@@ -150,7 +150,7 @@ class JobLimiter:
         message = _end_wake(message)
         try:
             refusal = await self._write(permit)
-        except (asyncio.CancelledError, StoreUnavailableError):  # the permit may have been granted
+        except asyncio.CancelledError, StoreUnavailableError:  # the permit may have been granted
             self._release(permit)
             raise
         self._unused_reservations.discard(message.handle)

@@ -12,11 +12,9 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from operator import attrgetter
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshq.core.jobs.limits import Allowance
-
-LaneT = TypeVar("LaneT")
 
 PRECEDENCE_TURNS = 2
 """Precedence lasts this many of its allowance's turns: one until it is free, and one until the others are."""
@@ -56,14 +54,14 @@ class Group(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Entry(Generic[LaneT]):
+class _Entry[LaneT]:
     lane: LaneT
     group: Group
     lines: list[_Line]
     ticket: int
 
 
-class Turns(Generic[LaneT]):
+class Turns[LaneT]:
     """The order of the lanes, and the refusals that still stand."""
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ async def start(harness: Harness, monkeypatch: pytest.MonkeyPatch, **settings: s
     return pod
 
 
-def send(harness: Harness, operation: str = "POST /work", **options: Any) -> "asyncio.Task[Response]":
+def send(harness: Harness, operation: str = "POST /work", **options: Any) -> asyncio.Task[Response]:
     return harness.spawn(fetch(HTTP_PORT, operation, host=HOST, **options))
 
 

@@ -57,7 +57,7 @@ class Client:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def call(cls, pod: Pod, method: str = "GET", headers: Mapping[str, str] = {}) -> "Client":
+    async def call(cls, pod: Pod, method: str = "GET", headers: Mapping[str, str] = {}) -> Client:
         client = cls(*await asyncio.open_connection("127.0.0.1", pod.port))
         pod.harness.sdk_cleanup.callback(client.disconnect)
         lines = [f"{method} /v1/call/llm/ HTTP/1.1", "Host: localhost", *map(": ".join, headers.items()), "", ""]

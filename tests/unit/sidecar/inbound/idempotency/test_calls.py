@@ -13,7 +13,7 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-def pay(caller: Pod, target: str = "/pay", body: bytes = b"x") -> "asyncio.Task[Response]":
+def pay(caller: Pod, target: str = "/pay", body: bytes = b"x") -> asyncio.Task[Response]:
     return caller.call("orders", f"POST {target}", headers={"Idempotency-Key": "k"}, body=body)
 
 

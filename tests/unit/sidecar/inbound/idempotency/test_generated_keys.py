@@ -20,7 +20,7 @@ def bearer(signature: str) -> dict[str, str]:
     return {"Authorization": f"Bearer e30.{claims}.{signature}"}
 
 
-def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
+def pay(pod: Pod, headers: dict[str, str]) -> asyncio.Task[Response]:
     return pod.call("orders", "POST /pay", headers={"Idempotency-Key": "k", **headers})
 
 

@@ -18,7 +18,7 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-def pay(caller: Pod, operation: str = "POST /pay", body: bytes = b"5 EUR", **headers: str) -> "asyncio.Task[Response]":
+def pay(caller: Pod, operation: str = "POST /pay", body: bytes = b"5 EUR", **headers: str) -> asyncio.Task[Response]:
     return caller.call("orders", operation, body=body, headers={**KEY, "Meshq-Timeout": "5m", **headers})
 
 

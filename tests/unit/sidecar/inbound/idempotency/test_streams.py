@@ -15,7 +15,7 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start_client("web", **settings), await harness.start("llm", **settings)
 
 
-def post(web: Pod, key: str = "k", body: bytes = b"") -> "asyncio.Task[Response]":
+def post(web: Pod, key: str = "k", body: bytes = b"") -> asyncio.Task[Response]:
     return web.call("llm", "POST /", headers={"Idempotency-Key": key}, body=body)
 
 
