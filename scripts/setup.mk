@@ -51,7 +51,7 @@ need-helm: .venv/.locked
 			ln -f .venv/helm/bin/helm $(bin)/helm; } || \
 		{ command -v go >/dev/null && echo "make: building Helm into $(bin) (a few minutes)" && \
 			CGO_ENABLED=0 GOBIN=$(CURDIR)/$(bin) go install helm.sh/helm/v4/cmd/helm@v$(helm-version); } || \
-		{ echo "make: could not install Helm (needs micromamba or Go 1.26); see https://helm.sh/docs/intro/install/" >&2; exit 1; }
+		{ echo "make: could not install Helm (needs micromamba or Go 1.27); see https://helm.sh/docs/intro/install/" >&2; exit 1; }
 
 need-h2spec:
 	@if command -v go >/dev/null; then $(MAKE) --silent build/h2spec; \
@@ -189,7 +189,7 @@ need-browser: $(all-packages)
 # For the test of docs/develop/check-an-api.md, which names the same version.
 build/tools/oasdiff: scripts/setup.mk
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
-		echo "make: could not build oasdiff (needs Go 1.26); continuing without its tests"
+		echo "make: could not build oasdiff (needs Go 1.27); continuing without its tests"
 
 build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
 	@command -v npm >/dev/null || { $(call debian-package,npm,the comparison with Moleculer needs Node.js and npm); }
