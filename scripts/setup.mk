@@ -188,7 +188,7 @@ need-browser: $(all-packages)
 
 # For the test of docs/develop/check-an-api.md, which names the same version.
 build/tools/oasdiff: scripts/setup.mk
-	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
+	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.46.0 && touch $@ || \
 		echo "make: could not build oasdiff (needs Go 1.27); continuing without its tests"
 
 build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
