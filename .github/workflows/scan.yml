@@ -23,7 +23,7 @@ jobs:
           go-version: "1.27"
           check-latest: true
           cache: false
-      - run: go install github.com/anchore/grype/cmd/grype@v0.122.1
+      - run: go install github.com/anchore/grype/cmd/grype@v0.124.0
       - run: make image
       - name: Copy the lock files to names that Grype recognises
         run: |
