@@ -27,6 +27,11 @@ jobs:
         with:
           go-version: "1.27"
           cache: false # the builds run as root, with another cache directory
+      # The TypeScript example needs Node.js 26.
+      - if: matrix.suite == 'apps'
+        uses: actions/setup-node@2028fbc5c25fe9cf00d9f06a71cc4710d4507903 # v6.0.0
+        with:
+          node-version: "26"
       - name: Install micromamba, with which make installs the pinned servers
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba=2.9.0

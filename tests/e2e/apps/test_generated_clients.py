@@ -27,7 +27,7 @@ def build_with(command: str) -> Callable[[Path], None]:
 
 @pytest.mark.needs_program("npm")
 def test_typescript_example_sends_follows_lists_and_cancels_jobs(tmp_path: Path) -> None:
-    with running_example("typescript", tmp_path / "examples", change=build_with("npm ci && npm run build")) as example:
+    with running_example("typescript", tmp_path / "examples", change=build_with("npm ci && npm run check")) as example:
         request = partial(http_request, example.app_urls["web"], Content_Type="application/json")
 
         short_id = request("POST", "/batches", json.dumps({"texts": ["a b c d", "e"]})).body["id"]
