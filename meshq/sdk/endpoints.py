@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial, update_wrapper
 from pathlib import Path
 from types import NoneType
-from typing import Annotated, Any, Concatenate, Protocol, overload
+from typing import Annotated, Any, Concatenate, Protocol, TypeAliasType, overload
 
 from fastapi import Body, Depends
 from fastapi.routing import APIRoute
@@ -83,7 +83,18 @@ def get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
     except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
         signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     bound_arguments = function.keywords if isinstance(function, partial) else {}
-    return {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
+    return {
+        name: parameter.replace(annotation=_unwrap_alias(parameter.annotation))
+        for name, parameter in signature.parameters.items()
+        if name not in bound_arguments
+    }
+
+
+def _unwrap_alias(annotation: Any) -> Any:
+    """Return the value of a `type` alias. FastAPI does the same, but not once we have wrapped it in `Annotated`."""
+    while isinstance(annotation, TypeAliasType):
+        annotation = annotation.__value__
+    return annotation
 
 
 def with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:

@@ -25,10 +25,16 @@ _HANDLER_DIRECTORY = "files"
 
 def iter_annotation_parts(annotation: Any) -> Iterator[Any]:
     """Yield an annotation, and all types and metadata within it."""
-    annotation = getattr(annotation, "__value__", annotation)  # the alias of a `type` statement
-    yield annotation
-    for argument in get_args(annotation):
-        yield from iter_annotation_parts(argument)
+    pending = [annotation]
+    expanded_aliases = []
+    while pending:
+        part = pending.pop()
+        if not hasattr(part, "__value__"):
+            yield part
+            pending += get_args(part)
+        elif part not in expanded_aliases:  # the alias of a `type` statement, which can be recursive
+            expanded_aliases.append(part)
+            pending += [part.__value__, *get_args(part)]
 
 
 def has_path_type(annotation: Any) -> bool:

@@ -93,7 +93,8 @@ class Service(FastAPI):
         version: The SemVer version in the OpenAPI document. Callers are routed by the sidecar's MESHQ_SERVICE_VERSION;
             a warning is logged if the two differ.
         mesh: The client for the handlers' calls, which also locates the sidecar. Default: a new `Mesh`.
-        **options: Any other argument of `FastAPI`, such as `lifespan` or `dependencies`.
+        **options: Any other argument of `FastAPI`, such as `lifespan` or `dependencies`. The dependencies also guard
+            `/openapi.json` and `/docs`.
 
     Raises:
         ValueError: The name or the version is malformed.
