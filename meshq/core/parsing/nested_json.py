@@ -5,7 +5,7 @@ import re
 from typing import Any
 
 MAX_DEPTH = 100
-"""The depth that is kept. Kubernetes accepts 10,000 levels in a custom resource, and Python fails at about 1,000."""
+"""The depth that is kept. Kubernetes accepts 10,000 levels in a custom resource. Python's limit depends on its stack size."""
 _TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|(?P<open>[\[{])|(?P<close>[\]}])')
 
 

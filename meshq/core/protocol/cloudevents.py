@@ -302,6 +302,8 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
         raise problem_error(
             Code.BAD_REQUEST, "the event data contains a number or string that cannot be encoded as JSON"
         ) from None
+    except RecursionError:  # the encoder needs more stack for each level than the parser
+        raise problem_error(Code.BAD_REQUEST, "the event data is nested too deeply") from None
 
 
 @lru_cache(maxsize=256)

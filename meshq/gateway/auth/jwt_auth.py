@@ -123,12 +123,12 @@ class JwksKeySet:
         except jwt.PyJWTError as error:
             return Problem(Code.DENIED, str(error))
         key_id = header.get("kid")
-        algorithm = str(header.get("alg"))
+        algorithm = header.get("alg")
         # Key IDs are optional, and need not be unique (RFC 7517, section 4.5).
         keys = [key for key in self._keys if key_id is None or key.id in (None, key_id)]
         detail = "the signing key is not in the issuer's JWKS"
         for key in keys:
-            if algorithm not in key.by_algorithm:
+            if not isinstance(algorithm, str) or algorithm not in key.by_algorithm:
                 detail = "the signing key does not allow the token's algorithm"
                 continue
             try:

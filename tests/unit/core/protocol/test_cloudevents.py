@@ -236,6 +236,13 @@ def test_body_that_is_not_json_object_is_rejected(body: bytes | None, message: s
     assert message in detail
 
 
+def test_data_that_is_nested_too_deeply_to_encode_is_rejected() -> None:
+    data: Any = None
+    for _ in range(200_000):
+        data = {"a": data}
+    assert get_rejection(parse_structured, {"data": data}) == (Code.BAD_REQUEST, "the event data is nested too deeply")
+
+
 def test_batch_must_be_array_within_size_limit() -> None:
     assert parse_batch(b"[]") == []
     assert parse_batch(b'[{"id": "1"}, 5]') == [{"id": "1"}, 5], "each is looked at by itself"
