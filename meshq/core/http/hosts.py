@@ -64,11 +64,9 @@ def is_loopback(host: str) -> bool:
     if name == "localhost":
         return True
     try:
-        address = ipaddress.ip_address(name)
+        return ipaddress.ip_address(name).is_loopback
     except ValueError:
         return False
-    # Not every Python version recognises ::ffff:127.0.0.1 as a loopback address.
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
 def split_server_url(url: str) -> SplitResult:

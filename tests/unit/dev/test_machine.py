@@ -136,9 +136,7 @@ def test_control_secret_persists_across_runs_and_is_readable_only_by_owner(tmp_p
 def test_killed_dev_mesh_is_not_reported_as_running(tmp_path: Path) -> None:
     (tmp_path / ".meshq").mkdir()
     file = tmp_path / ".meshq" / "dev.json"
-    pid = os.fork()
-    if pid == 0:
-        os._exit(0)
+    pid = os.posix_spawnp("true", ["true"], os.environ)
     os.waitpid(pid, 0)
     file.write_text(json.dumps({"control": "http://127.0.0.1:1", "pid": pid, "file": "x"}))
     found = state.find_dev_mesh(tmp_path)
