@@ -15,7 +15,7 @@ RULES_BEYOND_JSON_SCHEMA = [
     "the service that the policy is for",
     "is above max",
     "must not be earlier than since",
-    "there is nothing to copy",
+    "there is nothing to mirror",
     "is listed twice",
     "the label .* has two values",
     "two endpoints are named",
