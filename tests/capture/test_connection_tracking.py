@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -111,5 +111,7 @@ def test_destination_fails_closed_if_the_app_reuses_the_port_of_its_failed_conne
         socket.create_connection(service, timeout=0.1, source_address=source)
     assert rules.send_to_rules(rules.ADD_CLOSED, service)
 
-    with pytest.raises(TimeoutError):
-        socket.create_connection(service, timeout=0.1, source_address=source)
+    # A direct connection would be refused. Depending on its version, the kernel either reuses the conntrack entry, and
+    # the rules drop the SYN, or replaces the entry, and they redirect it to the sidecar.
+    with suppress(TimeoutError):
+        socket.create_connection(service, timeout=0.1, source_address=source).close()
