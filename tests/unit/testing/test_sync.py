@@ -61,9 +61,8 @@ def test_sync_test_mesh_supports_same_operations_as_async() -> None:
         assert len(web.services()) == 2
         web.close()
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
-    for thread in set(threading.enumerate()) - threads:
-        thread.join(timeout=10)  # AnyIO tells its worker threads to stop, but does not wait for them
-    assert set(threading.enumerate()) <= threads
+    # AnyIO keeps idle threads in a pool that belongs to the process.
+    assert {thread.name for thread in set(threading.enumerate()) - threads} <= {"AnyIO worker thread"}
 
 
 def test_sync_handler_can_call_other_services() -> None:
