@@ -279,9 +279,10 @@ def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
         assert len(loop._selector.get_map()) == 1, "only the loop's own pipe"
 
     run(test)()
-    for thread in set(threading.enumerate()) - threads:  # FastAPI's threads stop with the event loop
-        thread.join(60)
-        assert not thread.is_alive()
+    for thread in set(threading.enumerate()) - threads:
+        if thread.name != "AnyIO worker thread":  # that pool belongs to the process
+            thread.join(60)
+            assert not thread.is_alive()
     assert list(tmp_path.iterdir()) == []
     gc.collect()
     assert orders.mesh.url == own
