@@ -6,7 +6,7 @@ first built as usual, so that FastAPI classifies its parameters, and then again 
 
 import inspect
 import io
-from annotationlib import Format
+from annotationlib import Format, ForwardRef
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import reduce, wraps
 from operator import or_
@@ -23,9 +23,10 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from fastapi.routing import APIRoute, iter_route_contexts
 from starlette.routing import BaseRoute
 
+from meshq.sdk.annotations import iter_annotation_parts, unwrap_alias
 from meshq.sdk.bodies import BINARY_CONTENT_TYPE
 from meshq.sdk.endpoints import Function, with_parameters
-from meshq.sdk.raw_bodies import get_raw_body_reader, has_path_type, iter_annotation_parts
+from meshq.sdk.raw_bodies import get_raw_body_reader, has_path_type
 from meshq.sdk.transport.upload import Upload
 
 _METHODS_WITH_BODY = frozenset({"POST", "PUT", "PATCH"})
@@ -44,7 +45,7 @@ class BinaryRoute(APIRoute):
     """The route class of a `Service`.
 
     Raises:
-        TypeError: The handler has a parameter for the raw body, and another body parameter; or `check_path_parameters`
+        TypeError: The handler has a parameter for the raw body, and another body parameter; or `check_parameters`
             rejects it.
     """
 
@@ -56,7 +57,7 @@ class BinaryRoute(APIRoute):
         super().__init__(path, endpoint, **options)
         if changes := _plan_changes(self):
             super().__init__(path, **{"endpoint": endpoint, **options, **changes})
-        check_path_parameters([self])
+        check_parameters([self])
 
 
 def adapt_router(router: APIRouter) -> None:
@@ -68,31 +69,58 @@ def adapt_router(router: APIRouter) -> None:
                 setattr(route, name, value)
 
 
-def check_path_parameters(routes: Sequence[BaseRoute]) -> None:
-    """Raise `TypeError` if a handler or dependency takes a `Path` from the query without declaring `Query()`.
+def check_parameters(routes: Sequence[BaseRoute]) -> None:
+    """Reject the parameters of handlers and dependencies that FastAPI would not fill as their author expects.
 
-    Its author probably expects the uploaded file, and would open `?source=/etc/passwd` instead.
+    Raises:
+        TypeError: A parameter's type is not defined, so that requests would fail or lose their body. Or a `Path` comes
+            from the query without `Query()`: its author probably expects the uploaded file, and would open
+            `?source=/etc/passwd` instead.
     """
     for route in iter_route_contexts(routes):
-        dependant = getattr(route, "dependant", None)
-        if dependant is not None and (name := next(_iter_implicit_path_parameters(dependant), None)):
-            raise TypeError(
-                f"route {route.path}: a caller could set the parameter {name} to any path on this machine, with the "
-                "query string. To allow that, declare it with Annotated[Path, Query()]. A parameter receives the body "
-                "as a file only if it is a plain Path without a default, on a POST, PUT or PATCH handler that was "
-                "added before include_router"
-            )
+        for dependant in _iter_dependants(getattr(route, "dependant", None)):
+            _check_types_are_defined(route.path, dependant)
+            _check_paths_are_declared(route.path, dependant)
 
 
-def _iter_implicit_path_parameters(dependant: Dependant) -> Iterator[str]:
+def _iter_dependants(dependant: Dependant | None) -> Iterator[Dependant]:
+    """Yield a handler and all its direct and indirect dependencies."""
+    if dependant is not None:
+        yield dependant
+        for dependency in dependant.dependencies:
+            yield from _iter_dependants(dependency)
+
+
+def _check_types_are_defined(route_path: str | None, dependant: Dependant) -> None:
+    # FastAPI ignores the type of a parameter that a dependency fills, so only type checkers need to import that.
+    for field in (
+        *dependant.path_params,
+        *dependant.query_params,
+        *dependant.header_params,
+        *dependant.cookie_params,
+        *dependant.body_params,
+    ):
+        for part in iter_annotation_parts(field.field_info.annotation):
+            if isinstance(part, ForwardRef):
+                raise TypeError(
+                    f"route {route_path}: the type {part.__forward_arg__} of the parameter {field.name} is not defined "
+                    "yet: define or import it before the handler"
+                )
+
+
+def _check_paths_are_declared(route_path: str | None, dependant: Dependant) -> None:
     assert dependant.call is not None
     for field in dependant.query_params:
         parameter = get_typed_signature(dependant.call).parameters[field.name]
         declarations = (parameter.default, *iter_annotation_parts(parameter.annotation))
         if has_path_type(parameter.annotation) and not any(isinstance(item, params.Query) for item in declarations):
-            yield f"{field.name} of {getattr(dependant.call, '__name__', dependant.call)}"
-    for dependency in dependant.dependencies:
-        yield from _iter_implicit_path_parameters(dependency)
+            function_name = getattr(dependant.call, "__name__", dependant.call)
+            raise TypeError(
+                f"route {route_path}: a caller could set the parameter {field.name} of {function_name} to any path on "
+                "this machine, with the query string. To allow that, declare it with Annotated[Path, Query()]. A "
+                "parameter receives the body as a file only if it is a plain Path without a default, on a POST, PUT or "
+                "PATCH handler that was added before include_router"
+            )
 
 
 def _plan_changes(route: APIRoute) -> dict[str, Any]:
@@ -112,7 +140,7 @@ def _plan_changes(route: APIRoute) -> dict[str, Any]:
         response_parameter = inspect.Parameter(response_name, inspect.Parameter.KEYWORD_ONLY, annotation=Response)
         parameters.setdefault(response_name, response_parameter)
         endpoint = _convert_binary_results(endpoint, response_name, route.status_code or 200)
-        if route.response_model in (bytes, Path):
+        if unwrap_alias(route.response_model) in (bytes, Path):
             changes |= {"response_model": None, "response_class": BinaryResponse}
     elif body is None:
         return {}
@@ -155,7 +183,9 @@ def _may_return_binary(route: APIRoute) -> bool:
 
 
 def _get_union_members(annotation: Any) -> tuple[Any, ...]:
-    return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+    annotation = unwrap_alias(annotation)
+    members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+    return tuple(map(unwrap_alias, members))
 
 
 def _is_file_type(annotation: Any) -> bool:

@@ -6,12 +6,13 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial, update_wrapper
 from pathlib import Path
 from types import NoneType
-from typing import Annotated, Any, Concatenate, Protocol, TypeAliasType, overload
+from typing import Annotated, Any, Concatenate, Protocol, overload
 
 from fastapi import Body, Depends
 from fastapi.routing import APIRoute
 from pydantic import AfterValidator
 
+from meshq.sdk.annotations import unwrap_alias
 from meshq.sdk.bodies import check_result
 from meshq.sdk.operation import Operation
 from meshq.sdk.raw_bodies import read_raw_body, save_raw_body
@@ -83,18 +84,12 @@ def get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
     except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
         signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     bound_arguments = function.keywords if isinstance(function, partial) else {}
+    # FastAPI unwraps an alias too, but not once we have wrapped it in `Annotated`.
     return {
-        name: parameter.replace(annotation=_unwrap_alias(parameter.annotation))
+        name: parameter.replace(annotation=unwrap_alias(parameter.annotation))
         for name, parameter in signature.parameters.items()
         if name not in bound_arguments
     }
-
-
-def _unwrap_alias(annotation: Any) -> Any:
-    """Return the value of a `type` alias. FastAPI does the same, but not once we have wrapped it in `Annotated`."""
-    while isinstance(annotation, TypeAliasType):
-        annotation = annotation.__value__
-    return annotation
 
 
 def with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:

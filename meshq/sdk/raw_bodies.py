@@ -4,16 +4,17 @@ import asyncio
 import fcntl
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path, PurePath
 from stat import S_ISDIR
 from tempfile import TemporaryDirectory, gettempdir
-from typing import Any, get_args
+from typing import Any
 
 from fastapi import Request
 
+from meshq.sdk.annotations import iter_annotation_parts, unwrap_alias
 from meshq.sdk.transport.temporary_files import explain_disk_errors, write_chunk
 
 RAW_BODY_SCOPE_KEY = "meshq.raw_body"
@@ -23,20 +24,6 @@ _LOCK_FILE = "lock"
 _HANDLER_DIRECTORY = "files"
 
 
-def iter_annotation_parts(annotation: Any) -> Iterator[Any]:
-    """Yield an annotation, and all types and metadata within it."""
-    pending = [annotation]
-    expanded_aliases = []
-    while pending:
-        part = pending.pop()
-        if not hasattr(part, "__value__"):
-            yield part
-            pending += get_args(part)
-        elif part not in expanded_aliases:  # the alias of a `type` statement, which can be recursive
-            expanded_aliases.append(part)
-            pending += [part.__value__, *get_args(part)]
-
-
 def has_path_type(annotation: Any) -> bool:
     """Return whether an annotation is or contains a `pathlib` class, as `Path | None` does."""
     return any(isinstance(part, type) and issubclass(part, PurePath) for part in iter_annotation_parts(annotation))
@@ -44,9 +31,9 @@ def has_path_type(annotation: Any) -> bool:
 
 def get_raw_body_reader(parameter_type: Any) -> Callable[..., Any] | None:
     """Return the dependency for a parameter of type `bytes` or `Path`, or None for any other type."""
-    if parameter_type is bytes:
+    if unwrap_alias(parameter_type) is bytes:
         return read_raw_body
-    return save_raw_body if parameter_type is Path else None
+    return save_raw_body if unwrap_alias(parameter_type) is Path else None
 
 
 async def read_raw_body(request: Request) -> bytes:

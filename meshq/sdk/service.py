@@ -34,7 +34,7 @@ from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, v
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
 from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY, cancel_on_disconnect
-from meshq.sdk.binary_routes import BinaryRoute, adapt_router, check_path_parameters
+from meshq.sdk.binary_routes import BinaryRoute, adapt_router, check_parameters
 from meshq.sdk.endpoints import (
     BodylessHandlerDecorator,
     Function,
@@ -84,7 +84,7 @@ class Service(FastAPI):
     A parameter of type `bytes` receives the raw body. One of type `pathlib.Path` receives it as a file, in a temporary
     directory that is deleted after the response. A handler can return bytes, a `Path` or an open binary file, whose
     content is sent as `application/octet-stream`. A `Path` that would come from the query raises `TypeError`, unless it
-    is declared with `Query()`.
+    is declared with `Query()`. So does a request parameter whose type is not defined before its handler.
 
     Set MESHQ_APP_CONCURRENCY on the sidecar: without it, slow jobs and events run one at a time.
 
@@ -135,7 +135,7 @@ class Service(FastAPI):
         """Add a router as FastAPI does. The handlers that it has now can also receive and return bytes and files."""
         adapt_router(router)
         super().include_router(router, **options)
-        check_path_parameters(self.routes[-1:])
+        check_parameters(self.routes[-1:])
 
     def post[F: Function](
         self, path: str, *, timeout: RouteTimeout | None = None, retry: RouteRetry | None = None, **options: Any
@@ -437,7 +437,7 @@ class Service(FastAPI):
 
     def _check_routes(self) -> None:
         """Check all routes, because a router can gain some after it was included."""
-        check_path_parameters(self.routes)
+        check_parameters(self.routes)
         self._has_checked_routes = True
 
     def _authenticate(self, scope: Scope) -> bool:

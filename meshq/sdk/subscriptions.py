@@ -12,7 +12,6 @@ import inspect
 import json
 import logging
 import re
-from annotationlib import ForwardRef
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Container, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
@@ -31,7 +30,7 @@ from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk.endpoints import Function, get_unbound_parameters, with_parameters
 from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.raw_bodies import get_raw_body_reader, has_path_type, iter_annotation_parts
+from meshq.sdk.raw_bodies import get_raw_body_reader, has_path_type
 from meshq.sdk.route_options import RouteRetry, RouteTimeout
 
 logger = logging.getLogger(__name__)
@@ -193,12 +192,6 @@ def _annotate_event_parameter(
 ) -> inspect.Parameter:
     """Make FastAPI fill `parameter` from `dependency` or else the body. `field` is FastAPI's description of it."""
     event_type = field.field_info.annotation
-    for part in iter_annotation_parts(event_type):
-        if isinstance(part, ForwardRef):  # every event would fail, and be dead-lettered
-            raise TypeError(
-                f"the type {part.__forward_arg__} of the parameter {parameter.name} is not defined yet: "
-                "define or import it before the handler"
-            )
 
     def with_source(source: Any, default: Any) -> inspect.Parameter:
         annotation = Annotated[event_type, *field.field_info.metadata, source]  # type: ignore[valid-type]

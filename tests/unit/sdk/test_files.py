@@ -401,6 +401,23 @@ def test_handler_can_be_annotated_to_return_a_file(annotation: Any) -> None:
     assert "/" in app.openapi()["paths"]
 
 
+def test_type_alias_of_bytes_or_path_is_a_raw_body() -> None:
+    app = Service("audio")
+    type Samples = bytes
+    type Recording = Path
+
+    @app.post("/bytes")
+    def reverse(samples: Samples) -> Samples:
+        return samples[::-1]
+
+    @app.post("/file")
+    def copy(recording: Recording) -> Recording | None:
+        return recording
+
+    assert TestClient(app).post("/bytes", content=SMALL).content == SMALL[::-1]
+    assert TestClient(app).post("/file", content=SMALL).content == SMALL
+
+
 @pytest.mark.parametrize("is_included", [False, True])
 def test_routes_receive_and_return_bytes_and_files(is_included: bool, temporary_directory: Path) -> None:
     app, outer = Service("audio"), APIRouter()

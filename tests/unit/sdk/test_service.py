@@ -3,16 +3,17 @@
 import asyncio
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from typing import Annotated
 
 import pytest
 from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Request
+from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
-from meshq import AppError, Context, Problem, Service
+from meshq import AppError, Context, Operation, Problem, Service
 from meshq.testing import TestMesh
 from tests.support.harness import Harness
 
@@ -250,3 +251,37 @@ def test_app_port_requires_app_token_for_events_and_meshq_headers(monkeypatch: p
     assert client.post("/.meshq/on/payments-settled-v1", headers=token).status_code == 204
     assert client.post("/%2Emeshq/on/payments-settled-v1").status_code == 403
     assert TestClient(outer).post("/mounted/.meshq/on/payments-settled-v1").status_code == 403
+
+
+@pytest.mark.parametrize(
+    "add_handler",
+    [
+        lambda app, handler: app.post("/")(handler),
+        lambda app, handler: app.post("/", dependencies=[Depends(handler)])(lambda: None),
+        lambda app, handler: app.include_router(APIRouter(routes=[APIRoute("/", handler)])),
+        lambda app, handler: app.implement(Operation("orders", "POST /"))(handler),
+        lambda app, handler: app.on("placed")(handler),
+    ],
+    ids=["route", "dependency", "router", "operation", "event"],
+)
+def test_parameter_whose_type_is_not_defined_yet_is_rejected(add_handler: Callable[[Service, object], object]) -> None:
+    def handle(order: Later) -> None: ...
+
+    with pytest.raises(TypeError, match="Later of the parameter order is not defined yet"):
+        add_handler(Service("orders"), handle)
+
+    class Later(BaseModel): ...
+
+
+@pytest.mark.filterwarnings("ignore:The 'alias' attribute")  # FastAPI causes this when it resolves a type later
+def test_types_that_fastapi_resolves_later_or_ignores_are_accepted() -> None:
+    orders = Service("orders")
+    type Items = list[Later]
+
+    @orders.post("/")
+    def count(batches: list[Items], first: Later = Depends(lambda: 1)) -> int:  # noqa: B008
+        return len(batches)
+
+    class Later(BaseModel): ...
+
+    assert TestClient(orders).post("/", json=[[{}], []]).json() == 2

@@ -188,19 +188,12 @@ def test_validation_constraints_on_scalar_event_parameter_are_enforced() -> None
     assert [TestClient(orders).post("/.meshq/on/a-b-v1", json=cents).status_code for cents in (1, -1)] == [204, 422]
 
 
-def test_event_type_may_be_recursive_but_must_be_defined_before_its_handler() -> None:
+def test_event_type_may_be_a_recursive_alias() -> None:
     orders = Service("orders")
     type Tree = list[Tree]
 
     @orders.on("a.tree")
     def handle_tree(event: Tree) -> None: ...
-
-    def handle_later(event: list[Later]) -> None: ...
-
-    with pytest.raises(TypeError, match="Later of the parameter event is not defined yet"):
-        orders.on("a.later")(handle_later)
-
-    class Later(BaseModel): ...
 
     assert TestClient(orders).post("/.meshq/on/a-tree-v1", json=[[], [[]]]).status_code == 204
 
