@@ -18,6 +18,7 @@ from meshq.kube.injection.detect import DetectionContext, Workload
 from meshq.kube.injection.inject import POD_TEMPLATE_PATHS
 from meshq.kube.injection.pod import SidecarDefaults, inject, is_disabled, is_injected
 from meshq.kube.injection.resources import (
+    MIN_MEMORY_LIMIT,
     RESOURCE_OPTIONS,
     Resources,
     build_resources_field,
@@ -37,8 +38,6 @@ RESOURCE_TYPES = "deployments.apps,statefulsets.apps,daemonsets.apps,cronjobs.ba
 """The objects that `check_namespace` needs, in kubectl's syntax."""
 SUGGESTED_CPU_LIMIT = "500m"
 """Covers the measured use at 500 calls a second (docs/operate/size-sidecars.md)."""
-MIN_SUGGESTED_MEMORY_LIMIT = "128Mi"
-"""An idle sidecar needs up to 64Mi, and messages may take half of the limit."""
 SAMPLE_RESOURCES = {"requests.cpu": "10m", "limits.cpu": "10m", "requests.memory": "16Mi", "limits.memory": "16Mi"}
 """The sample pod's resources: all that a quota can demand, in amounts that it is likely to have left."""
 CAPTURE_REMEDY = (
@@ -193,7 +192,7 @@ class _PodTester:
         advice = (
             "found no chart value that satisfies this rule: change the rule, or label the pod template "
             f"{INJECT_METADATA_KEY}=disabled. The sidecar has {_format_pairs(resources)} (sidecarResources), "
-            f"and needs a memory limit of at least {MIN_SUGGESTED_MEMORY_LIMIT}"
+            f"and needs a memory limit of at least {MIN_MEMORY_LIMIT}"
         )
         return [advice] if last_rejection == rejection else [f"with other values: {last_rejection}", advice]
 
@@ -204,11 +203,11 @@ class _PodTester:
         """
         rules = [rule for rule in self._rules if rule["type"] == "Container"]
         equal_amounts = {"maxLimitRequestRatio": {"cpu": "1", "memory": "1"}}
-        least_memory = {"max": {"memory": MIN_SUGGESTED_MEMORY_LIMIT}}
+        least_memory = {"max": {"memory": MIN_MEMORY_LIMIT}}
         complete = {**SidecarDefaults().resources, "limits.cpu": SUGGESTED_CPU_LIMIT, **resources}
         # A default CPU limit that is raised only to the request would starve the sidecar.
         base = complete if "limits.cpu" in fit_resources(resources, rules) else resources
-        min_memory = parse_quantity(MIN_SUGGESTED_MEMORY_LIMIT)
+        min_memory = parse_quantity(MIN_MEMORY_LIMIT)
         for start, extra_rule in ((base, {}), (complete, {}), (complete, equal_amounts), (base, least_memory)):
             fitted = {**start, **fit_resources(start, [*rules, extra_rule])}
             changes = {path: quantity for path, quantity in fitted.items() if quantity != resources.get(path)}

@@ -13,8 +13,8 @@ Resources = Mapping[str, str]
 
 DEFAULT_RESOURCES: Resources = {"requests.cpu": "50m", "requests.memory": "64Mi", "limits.memory": "256Mi"}
 """The chart's `sidecarResources`. The CPU covers 20 calls a second (docs/operate/size-sidecars.md)."""
-MIN_MEMORY_LIMIT = "32Mi"
-"""Twice the minimum of `MESHQ_MAX_MEMORY`. With a lower default, the injection of every pod would fail."""
+MIN_MEMORY_LIMIT = "128Mi"
+"""An idle sidecar needs up to 64Mi, and messages may take half of the limit."""
 RESOURCE_OPTIONS = {
     "requests.cpu": "sidecar-cpu-request",
     "requests.memory": "sidecar-memory-request",
@@ -40,6 +40,14 @@ def parse_quantity(text: str) -> Fraction:
     return Fraction(number) * Fraction(10) ** _DECIMAL_EXPONENTS[suffix]
 
 
+def parse_memory_limit(quantity: str) -> int:
+    """Return a sidecar's memory limit in bytes. Raises ValueError if it is invalid or below `MIN_MEMORY_LIMIT`."""
+    limit = parse_quantity(quantity)
+    if limit < parse_quantity(MIN_MEMORY_LIMIT):
+        raise ValueError(f"a sidecar with {quantity} can run out of memory: set at least {MIN_MEMORY_LIMIT}")
+    return int(limit)
+
+
 def parse_resources(text: str) -> Resources:
     """Parse a container's `resources` field from JSON, and omit its null values. Raises ValueError."""
     field = TypeAdapter(_ResourcesField).validate_json(text)
@@ -49,11 +57,10 @@ def parse_resources(text: str) -> Resources:
             if quantity is not None:
                 parse_quantity(str(quantity))
                 resources[f"{section}.{name}"] = str(quantity)
-    memory_limit = resources.get("limits.memory", MIN_MEMORY_LIMIT)
-    if parse_quantity(memory_limit) < parse_quantity(MIN_MEMORY_LIMIT):
-        raise ValueError(
-            f"the sidecar cannot run with a memory limit of {memory_limit}: raise sidecarResources.limits.memory"
-        )
+    try:
+        parse_memory_limit(resources.get("limits.memory", MIN_MEMORY_LIMIT))
+    except ValueError as error:
+        raise ValueError(f"sidecarResources.limits.memory: {error}") from error
     for path, request in resources.items():
         limit_path = path.replace("requests.", "limits.")
         if parse_quantity(request) > parse_quantity(resources.get(limit_path, request)):

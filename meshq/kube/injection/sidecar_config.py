@@ -15,7 +15,12 @@ from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.kube import ports
 from meshq.kube.injection import detect
 from meshq.kube.injection.detect import DetectionContext, Workload
-from meshq.kube.injection.resources import DEFAULT_RESOURCES, Resources, override_resources, parse_quantity
+from meshq.kube.injection.resources import (
+    DEFAULT_RESOURCES,
+    Resources,
+    override_resources,
+    parse_memory_limit,
+)
 from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
 from meshq.settings.loader import SETTING_RULES
@@ -60,7 +65,8 @@ OPTION_ANNOTATIONS = {
     "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, or as in `sidecarResources`.",
     "sidecar-memory-request": "The sidecar's memory request. Default: `64Mi`, or as in `sidecarResources`.",
     "sidecar-memory-limit": (
-        "The sidecar's memory limit. Default: `256Mi`, or as in `sidecarResources`. `MESHQ_MAX_MEMORY` is half of it."
+        "The sidecar's memory limit, at least `128Mi`. Default: `256Mi`, or as in `sidecarResources`. "
+        "`MESHQ_MAX_MEMORY` is half of it."
     ),
 }
 """The annotations that configure injection itself instead of a sidecar setting, with their descriptions."""
@@ -482,7 +488,7 @@ def env_var_name(name: str) -> str:
 def _parse_memory_limit(quantity: str) -> int:
     """Return the limit in bytes. Only an annotation can be invalid, because the webhook validates its default."""
     try:
-        return int(parse_quantity(quantity))
+        return parse_memory_limit(quantity)
     except ValueError as error:
         raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: {error}") from error
 

@@ -191,6 +191,11 @@ def test_memory_limit_annotation_accepts_kubernetes_units(limit: str) -> None:
     assert found["MESHQ_MAX_MEMORY"] == "128000000"
 
 
+def test_memory_limit_that_the_sidecar_could_exceed_is_rejected() -> None:
+    message = get_injection_error(with_annotations(sidecar_memory_limit="64Mi"))
+    assert "sidecar-memory-limit: a sidecar with 64Mi can run out of memory: set at least 128Mi" in message
+
+
 def test_otel_annotations_become_otel_environment_variables() -> None:
     found = get_sidecar_env(
         get_pod_spec(inject(with_annotations(otel_exporter_otlp_endpoint="http://collector:4318"), SidecarDefaults()))
