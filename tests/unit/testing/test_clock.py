@@ -17,6 +17,7 @@ import pytest
 from meshq import Mesh, Service, SyncContext
 from meshq.testing import MeshStalledError, TestMesh, run
 from meshq.testing.virtual_time import PERIODIC_TASK_NAMES
+from tests.support.threads import list_leaked_threads
 
 
 def waiting_service() -> Service:
@@ -279,10 +280,9 @@ def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
         assert len(loop._selector.get_map()) == 1, "only the loop's own pipe"
 
     run(test)()
-    for thread in set(threading.enumerate()) - threads:
-        if thread.name != "AnyIO worker thread":  # that pool belongs to the process
-            thread.join(60)
-            assert not thread.is_alive()
+    for thread in list_leaked_threads(threads):
+        thread.join(60)
+    assert list_leaked_threads(threads) == []
     assert list(tmp_path.iterdir()) == []
     gc.collect()
     assert orders.mesh.url == own

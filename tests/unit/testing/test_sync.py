@@ -7,6 +7,7 @@ import pytest
 
 from meshq import Problem, Service, SyncMesh
 from meshq.testing import MeshStalledError, SyncTestMesh
+from tests.support.threads import list_leaked_threads
 
 pytestmark = pytest.mark.slow
 
@@ -61,8 +62,7 @@ def test_sync_test_mesh_supports_same_operations_as_async() -> None:
         assert len(web.services()) == 2
         web.close()
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
-    # AnyIO keeps idle threads in a pool that belongs to the process.
-    assert {thread.name for thread in set(threading.enumerate()) - threads} <= {"AnyIO worker thread"}
+    assert list_leaked_threads(threads) == []
 
 
 def test_sync_handler_can_call_other_services() -> None:
