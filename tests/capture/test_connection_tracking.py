@@ -1,6 +1,7 @@
 """A failed connection stays in the pod's conntrack table, where a later one with the same ports inherits its NAT."""
 
 import asyncio
+import select
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.needs_root, pytest.mark.needs_progra
 
 FIN_WAIT2 = "05"
 PROXY_PORT = 15001
+SYN_INTERVAL_SECONDS = 1.0
 OTHER_MESH_RULES = f"""
     add table inet other
     add chain inet other output {{ type nat hook output priority -100; }}
@@ -115,3 +117,17 @@ def test_destination_fails_closed_if_the_app_reuses_the_port_of_its_failed_conne
     # the rules drop the SYN, or replaces the entry, and they redirect it to the sidecar.
     with suppress(TimeoutError):
         socket.create_connection(service, timeout=0.1, source_address=source).close()
+
+
+def test_destination_fails_closed_for_a_connection_that_is_still_repeating_its_syn(
+    pod: Host, service: Endpoint
+) -> None:
+    """A repeated SYN keeps its conntrack entry on every kernel, so it skips the NAT chains."""
+    with socket.socket(socket.AF_INET6 if ":" in pod.ip else socket.AF_INET) as client:
+        client.setblocking(False)
+        with outage(pod, service):
+            client.connect_ex(service)
+            assert rules.send_to_rules(rules.ADD_CLOSED, service)
+
+        _, ended, _ = select.select([], [client], [], 2 * SYN_INTERVAL_SECONDS)
+        assert not ended, "the service refused the connection, so the SYN reached it"
