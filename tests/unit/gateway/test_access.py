@@ -278,6 +278,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         (jwt.encode({"sub": "ann"}, secret, "HS256", {"kid": "secret"}).encode(), "the signing key"),
         (jwt.encode({"sub": "ann"}, secret, "HS256", {"kid": "k1"}).encode(), "does not allow the token's algorithm"),
         (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
+        (b64encode(b'{"alg": ["ES256"], "kid": "k1"  }') + b".e30.", "does not allow the token's algorithm"),
         (b"x.y.z", ""),
         (jwt.encode({}, jwt.Key.load(key, "ES256"), "ES256", {"kid": "k1", "crit": ["\ud800"]}).encode(), ""),
     ):
