@@ -104,13 +104,8 @@ def problem_error(code: Code, detail: str) -> ProblemError:
 
 @contextmanager
 def as_problem_error(code: Code, prefix: str = "") -> Iterator[None]:
-    """Convert a ValueError to a ProblemError whose detail is the error's text, after `prefix` and a colon.
-
-    Input that is nested too deeply to validate also raises a ProblemError.
-    """
+    """Convert a ValueError to a ProblemError whose detail is the error's text, after `prefix` and a colon."""
     try:
         yield
     except ValueError as error:
         raise problem_error(code, f"{prefix}: {error}" if prefix else str(error)) from error
-    except RecursionError:  # quoting an invalid value needs more stack for each level than parsing it
-        raise problem_error(code, "the input is nested too deeply") from None

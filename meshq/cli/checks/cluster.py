@@ -24,7 +24,7 @@ from meshq.cli.clients.kubectl import (
     PortForward,
 )
 from meshq.core.diagnostics.findings import Finding
-from meshq.core.parsing.nested_json import parse_json
+from meshq.core.parsing.nested_json import parse_truncated_json
 from meshq.kube.access.network_policy import NETWORK_POLICIES_PATH
 from meshq.kube.checks import cluster as checks
 from meshq.kube.checks.cluster import DRY_RUN_POD, ClusterFacts, DryRunResult, KubeResource, PodQuery
@@ -184,7 +184,7 @@ def _fetch_expiry(port: int) -> datetime:
 def _fetch_readiness_checks(port: int) -> Mapping[str, Any]:
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=REQUEST_TIMEOUT_SECONDS)) as connection:
         connection.request("GET", "/readyz")
-        match parse_json(connection.getresponse().read(MAX_READINESS_BYTES)):
+        match parse_truncated_json(connection.getresponse().read(MAX_READINESS_BYTES)):
             case {"checks": dict(results)}:
                 return results
     raise ValueError("the response to /readyz is not a sidecar's")

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from meshq.core.parsing.nested_json import parse_json
+from meshq.core.parsing.nested_json import parse_truncated_json
 
 MAX_CONCURRENT_REQUESTS = 4
 REQUEST_TIMEOUT_SECONDS = 5
@@ -66,7 +66,7 @@ class Kubectl:
     def get(self, path: str, *, missing_ok: bool = False) -> Any:
         """GET an API path and return the parsed JSON. With `missing_ok`, return None for a missing object."""
         try:
-            return parse_json(self.run("get", "--raw", path).encode())
+            return parse_truncated_json(self.run("get", "--raw", path).encode())
         except KubectlError as error:
             if missing_ok and "(NotFound)" in str(error):
                 return None

@@ -1,19 +1,19 @@
 """Parses the control API's request bodies: JSON, and also YAML for route policies."""
 
-import json
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http.messages import HttpRequest, get_header
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.registry.instance_updates import is_valid_unicode
 
 MAX_BODY_BYTES = 64 * 1024
 MAX_YAML_DEPTH = 20
 
 
-def parse_json(request: HttpRequest) -> Any:
+def parse_json_body(request: HttpRequest) -> Any:
     """Parse the body as JSON, regardless of its content type. An empty body is an empty object.
 
     Raises:
@@ -36,8 +36,8 @@ def parse_json_or_yaml(request: HttpRequest) -> Any:
     if b"json" in content_type:
         return _load_json(body)
     if b"yaml" not in content_type:
-        with suppress(ValueError, RecursionError):
-            return _check_unicode(json.loads(body))
+        with suppress(ValueError):
+            return _check_unicode(parse_json(body))
     return _load_yaml(body)
 
 
@@ -50,8 +50,8 @@ def _get_size_checked_body(request: HttpRequest) -> bytes:
 
 def _load_json(body: bytes) -> Any:
     try:
-        document = json.loads(body)
-    except (ValueError, RecursionError) as error:
+        document = parse_json(body)
+    except ValueError as error:
         raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
     return _check_unicode(document)
 

@@ -68,7 +68,7 @@ class _DecodingRoute(APIRoute):
             if self.openapi_extra == YAML_BODY:
                 document = bodies.parse_json_or_yaml(raw_request)
             else:
-                document = bodies.parse_json(raw_request)
+                document = bodies.parse_json_body(raw_request)
             return await default_handler(_ParsedRequest(request, document))
 
         return handle_decoded

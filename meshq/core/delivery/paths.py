@@ -4,13 +4,13 @@ They have two sources: the path prefixes in MESHQ_PATHS, and the routes that an 
 the longest prefix that sets it applies, and otherwise the first route that matches.
 """
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from meshq.core.delivery.timeouts import parse_app_timeout
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.parsing.validation import MappingReader
 from meshq.core.registry.route_policy import RetryPolicy, parse_retry_policy
 from meshq.core.subscriptions.parser import validate_path
@@ -65,7 +65,7 @@ def parse_paths(value: object) -> dict[str, PathOptions]:
 
 def parse_declared_routes(encoded: bytes) -> list[DeclaredRoute]:
     """Parse the `routes` of a link's HELLO frame. Raise ValueError if they are invalid."""
-    entries = json.loads(encoded or b"[]")
+    entries = parse_json(encoded or b"[]")
     routes = []
     for entry in entries if isinstance(entries, list) else [None]:
         match entry:

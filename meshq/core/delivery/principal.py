@@ -18,6 +18,7 @@ from hashlib import blake2b
 
 from meshq.core.http.messages import Headers, get_header
 from meshq.core.parsing.amqp_fields import header_aliases
+from meshq.core.parsing.nested_json import parse_json
 
 _CREDENTIAL_HEADERS = frozenset(
     alias
@@ -79,9 +80,9 @@ def get_jwt_subject(token: bytes) -> bytes | None:
     """Return the unverified issuer and subject of a JWT, or None if `token` is not a JWT with a subject."""
     try:
         # A JWT is `header.claims.signature` in unpadded Base64. The decoder ignores surplus padding.
-        claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
+        claims = parse_json(urlsafe_b64decode(token.split(b".")[1] + b"=="))
         return json.dumps([claims.get("iss"), claims["sub"]]).encode()
-    except ValueError, LookupError, AttributeError, RecursionError:
+    except ValueError, LookupError, AttributeError:
         return None
 
 

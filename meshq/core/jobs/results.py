@@ -4,7 +4,6 @@ A result with a callback is also sent to the caller, which must know that it has
 with a MAC over the called service and the callback path, which only the calling service can compute.
 """
 
-import json
 import re
 from hashlib import blake2b
 from hmac import compare_digest
@@ -15,6 +14,7 @@ from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse, filter_response_headers, get_error_code, get_header
 from meshq.core.jobs.record import RESULT_NOT_STORED, JobState, to_printable
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.call import as_response
@@ -63,8 +63,8 @@ def _read_error_text(response: HttpResponse) -> str:
         return ""
     text = response.body[:MAX_PARSED_ERROR_BYTES].decode(errors="replace")
     try:
-        body = json.loads(text)
-    except ValueError, RecursionError:
+        body = parse_json(text)
+    except ValueError:
         return text
     if isinstance(body, dict) and isinstance(body.get("error"), dict):
         body = body["error"]

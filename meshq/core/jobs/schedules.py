@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, NamedTuple
 
 from meshq.core.jobs.labels import parse_labels, split_labels
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.protocol.fields import matching
 
 MAX_TOTAL_BYTES = 64 * 1024
@@ -57,7 +58,7 @@ def check_stored_schedules(schedules: Sequence[Schedule]) -> None:
     """Check the limits again, because a shared Redis login can write any policy. Raise ValueError if one is exceeded."""
     check_total_size(schedules)
     for schedule in schedules:
-        body = encode_body(json.loads(schedule.body or b"null"))
+        body = encode_body(parse_json(schedule.body or b"null"))
         labels = encode_labels(split_labels(schedule.labels))
         if (body, labels) != (schedule.body, schedule.labels):
             raise ValueError("a schedule's body or labels are not in their normalised form")

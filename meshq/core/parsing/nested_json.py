@@ -1,25 +1,57 @@
-"""Parses JSON in which an untrusted party can nest values more deeply than Python's parser allows."""
+"""Parses JSON from untrusted parties, whose nesting must not exhaust the stack of the code that uses the result.
+
+Python's parser accepts tens of thousands of levels, far more than `repr`, `json.dumps` or a recursive function can visit.
+"""
 
 import json
 import re
+from collections.abc import Callable
 from typing import Any
 
 MAX_DEPTH = 100
-"""The depth that is kept. Kubernetes accepts 10,000 levels in a custom resource. Python's limit depends on its stack size."""
+"""The number of nested arrays and objects that is accepted. Protocol Buffers, MongoDB and MySQL have the same limit."""
 _TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|(?P<open>[\[{])|(?P<close>[\]}])')
 
 
-def parse_json(text: bytes) -> Any:
-    """Parse JSON. If it is nested too deeply for Python, the arrays and objects below `MAX_DEPTH` become null.
+class NestingError(ValueError):
+    """JSON is nested more than `MAX_DEPTH` levels deep."""
 
-    One such object in a list therefore cannot hide the others.
+    def __init__(self) -> None:
+        super().__init__(f"it is nested more than {MAX_DEPTH} levels deep")
+
+
+def parse_json(text: str | bytes, *, parse_constant: Callable[[str], Any] | None = None) -> Any:
+    """Parse JSON as `json.loads` does, up to `MAX_DEPTH` levels.
 
     Raises:
-        ValueError: The text is not valid JSON. A syntax error inside a value that became null goes unnoticed.
+        ValueError: The text is not valid JSON, or is nested too deeply (`NestingError`).
     """
     try:
-        return json.loads(text)
+        document = json.loads(text, parse_constant=parse_constant)
     except RecursionError:
+        raise NestingError from None
+    level = [document]
+    for _ in range(MAX_DEPTH + 1):
+        containers = [value for value in level if type(value) in (dict, list)]
+        if not containers:
+            return document
+        level = []
+        for container in containers:
+            level += container.values() if type(container) is dict else container
+    raise NestingError
+
+
+def parse_truncated_json(text: bytes) -> Any:
+    """Parse JSON, and replace the arrays and objects below `MAX_DEPTH` with null.
+
+    Kubernetes accepts 10,000 levels in a custom resource, and one such object in a list must not hide the others.
+
+    Raises:
+        ValueError: The text is not valid JSON. A syntax error inside a value that became null can go unnoticed.
+    """
+    try:
+        return parse_json(text)
+    except NestingError:
         return json.loads(_replace_deep_values(text))
 
 

@@ -10,6 +10,7 @@ import re
 from typing import NamedTuple
 
 from meshq.core.http.messages import Headers, HttpResponse, RequestFailure, get_header
+from meshq.core.parsing.nested_json import parse_json
 
 MAX_TRACEBACK_BYTES = 8000
 MAX_FIELD_BYTES = {"type": 200, "message": 1000, "location": 300, "traceback": MAX_TRACEBACK_BYTES}
@@ -54,10 +55,10 @@ def parse_cause(headers: Headers) -> Cause | None:
     if (value := get_header(headers, b"meshq-cause")) is None:
         return None
     try:
-        fields = json.loads(base64.b64decode(value, validate=True))
+        fields = parse_json(base64.b64decode(value, validate=True))
         known_fields = {name: fields.get(name) or "" for name in Cause._fields}
         cause = Cause(**known_fields).truncated()
-    except ValueError, RecursionError, AttributeError, TypeError:  # the last two: not an object of strings
+    except ValueError, AttributeError, TypeError:  # the last two: not an object of strings
         cause = Cause(type="")
     if cause.type:
         return cause

@@ -1,9 +1,9 @@
 """Parses the bodies of `POST /v1/self/pause` and `PATCH /v1/self`, with which an app updates its own instance."""
 
-import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.parsing.units import parse_duration_ms
 
 MAX_REASON_LENGTH = 200
@@ -111,8 +111,8 @@ def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, An
     if body is None or not body.strip():
         return {}
     try:
-        fields = json.loads(body.decode())
-    except (ValueError, RecursionError) as error:
+        fields = parse_json(body.decode())
+    except ValueError as error:
         raise ValueError(f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
         raise ValueError(f"the body is not an object with {_format_keys(allowed_keys)}")  # noqa: TRY004

@@ -1,6 +1,5 @@
 """Parses subscriptions from API JSON, from YAML with the same keys, and from the short form in MESHQ_SUBSCRIBE."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -13,6 +12,7 @@ from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http.messages import are_valid_header_names, is_valid_path
 from meshq.core.names import InvalidNameError, parse_event
 from meshq.core.parsing.amqp_fields import validate_path_placeholders
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.parsing.units import format_timestamp, parse_timestamp
 from meshq.core.parsing.validation import MappingReader, MappingValidationError, parse_each, parse_flag
 from meshq.core.protocol import topology
@@ -296,8 +296,8 @@ def parse_short_form(text: str) -> Subscription:
 
 def _parse_json_list(text: str) -> list[object]:
     try:
-        items = json.loads(text)
-    except (ValueError, RecursionError) as error:
+        items = parse_json(text)
+    except ValueError as error:
         raise ValueError(f"the value begins like a JSON list, but is not JSON: {error}") from error
     assert isinstance(items, list)  # JSON that begins with [ is a list
     return items

@@ -1,12 +1,12 @@
 """Models and parsers for the destinations outside the mesh: event sinks and external workers."""
 
-import json
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from meshq.core.names import EventAddress, parse_event, validate_service_name
 from meshq.core.parsing.amqp_fields import validate_key_placeholders
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.parsing.validation import MappingReader, parse_each, parse_flag
 from meshq.core.protocol.topology import MAX_SHORT_STRING_BYTES, NAME_PREFIX
 
@@ -69,8 +69,8 @@ def _parse_list[Target: (EventSink, ExternalWorker)](
 ) -> tuple[Target, ...]:
     if isinstance(raw_config, str):
         try:
-            raw_config = json.loads(raw_config)
-        except (ValueError, RecursionError) as error:
+            raw_config = parse_json(raw_config)
+        except ValueError as error:
             raise ValueError(f"the value is not JSON: {error}") from error
     if not isinstance(raw_config, list):
         raise ValueError(f"expected a list such as [{example}]")  # noqa: TRY004

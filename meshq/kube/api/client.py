@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import httpx2
 
-from meshq.core.parsing.nested_json import parse_json
+from meshq.core.parsing.nested_json import parse_truncated_json
 from meshq.core.scaling.deployment import DeploymentScale, Pod, ScaleTarget, get_workloads_path
 from meshq.kube.api.errors import KubernetesApiError
 
@@ -270,7 +270,7 @@ class KubernetesClient:
                 await _raise_for_status(response)
                 with suppress(httpx2.ReadTimeout):  # the caller resumes the watch on a new connection
                     async for line in _iter_lines(response):
-                        event = parse_json(line)
+                        event = parse_truncated_json(line)
                         if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
                             message = event["object"]["message"]
                             raise KubernetesApiError(f"the Kubernetes API ended the watch: {message}")
@@ -319,7 +319,7 @@ class KubernetesClient:
         """Send a request and return the decoded JSON response."""
         async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):  # the HTTP client's timeouts apply to each read or write
             response = await self._client.request(method, path, json=body, headers={"Content-Type": media_type})
-        return parse_json(response.raise_for_status().content)
+        return parse_truncated_json(response.raise_for_status().content)
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:
         """Add the service account's bearer token to a request. The token is read each time: the kubelet rotates it."""
@@ -367,7 +367,7 @@ async def _iter_lines(response: httpx2.Response) -> AsyncIterator[bytes]:
 
 def _parse_page(text: bytes, select: Callable[[Any], Any]) -> tuple[list[Any], Any]:
     """Return the selected parts of a page's objects, and the list's metadata. The rest is freed on return."""
-    page = parse_json(text)
+    page = parse_truncated_json(text)
     objects = [select(_strip_unused_fields(item)) for item in page["items"] or ()]
     return objects, page["metadata"]
 

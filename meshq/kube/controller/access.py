@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from meshq.core.acl.permissions import MAX_REGEX_BYTES, PermissionTooLongError, UserPermissions, build_namespace_regex
 from meshq.core.names import get_namespace
+from meshq.core.parsing.nested_json import parse_json
 from meshq.kube.api.watch import KubeObject
 from meshq.kube.controller.cluster import Cluster, Condition, get_service_id
 from meshq.policies.mesh_service import MAX_SHARED_EVENTS, MeshServiceAccess, MeshServiceSpec
@@ -216,6 +217,6 @@ def _may_match(subscribes: Sequence[str] | None, shared_pattern: str) -> bool:
 
 def _parse_accepted_access(text: str) -> MeshServiceSpec:
     try:
-        return MeshServiceSpec.model_validate(json.loads(text))
+        return MeshServiceSpec.model_validate(parse_json(text))
     except ValueError:  # someone has edited the status
         return MeshServiceSpec.model_validate({"access": {}})

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from meshq.core.names import MAX_MAJOR_VERSION, OPERATOR_NAME, Version, parse_major, parse_version
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.registry.capture import CaptureTable, PortEndpoints
 from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instance_updates import MAX_METADATA_ENTRIES, MAX_REASON_LENGTH
@@ -380,8 +381,8 @@ def decode_route_policy(service: str, text: bytes) -> tuple[Policy, str]:
         allows only operators.
     """
     try:
-        stored_policy = json.loads(text)
-    except (ValueError, RecursionError) as error:
+        stored_policy = parse_json(text)
+    except ValueError as error:
         return operators_only_policy(service), str(error)
     return decode_policy(service, stored_policy)
 
@@ -394,9 +395,9 @@ def decode_subscriptions(fields_and_values: Sequence[bytes], now_ms: int) -> Ite
     """Parse the hash returned by subscriptions.lua, skipping entries that this release cannot read."""
     for text in pairs_to_dict(fields_and_values).values():
         reported_at, _, payload = text.partition(b" ")
-        with suppress(ValueError, RecursionError):
+        with suppress(ValueError):
             if len(payload) <= MAX_SUBSCRIPTION_BYTES:
-                yield records.parse_record(json.loads(payload), max(0, now_ms - int(reported_at)))
+                yield records.parse_record(parse_json(payload), max(0, now_ms - int(reported_at)))
 
 
 def decode_current_version(text: bytes) -> CurrentVersionRecord:

@@ -1,7 +1,6 @@
 """`/v1/subscriptions`: lists subscriptions, and creates, reads and deletes them by name."""
 
 import asyncio
-import json
 import logging
 import math
 from collections.abc import Callable, Coroutine
@@ -20,6 +19,7 @@ from meshq.core.http.messages import (
     method_not_allowed_response,
     not_found_response,
 )
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.parser import parse_subscription, validate_subscription_name
 from meshq.interfaces import BrokerUnavailableError, HttpExchange, RegistryUnavailableError
@@ -164,8 +164,8 @@ def _parse_subscription(name: str, body: bytes | None, namespace: str) -> Subscr
     with as_problem_error(Code.BAD_REQUEST):
         validate_subscription_name(name)
     try:
-        document = json.loads((body or b"").decode())
-    except (ValueError, RecursionError) as error:
+        document = parse_json((body or b"").decode())
+    except ValueError as error:
         raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
     with as_problem_error(Code.BAD_REQUEST, "the subscription is malformed"):
         return parse_subscription(document, name).qualify(namespace)

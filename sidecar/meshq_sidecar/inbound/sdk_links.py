@@ -138,7 +138,7 @@ class LinkPool:
         if hello.serves or hello.routes:  # they outlast the link, because a crash is retried by its route's policy
             try:
                 routes = parse_declared_routes(hello.routes)
-            except (ValueError, RecursionError) as error:
+            except ValueError as error:
                 raise DecodeError(f"the `routes` of the HELLO frame are invalid: {error}") from None
             if routes or hello.serves or not self.is_serving:  # an app on the port must not withdraw a link's routes
                 self._on_routes(routes)

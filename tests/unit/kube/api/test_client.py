@@ -110,10 +110,9 @@ async def test_watch_yields_bookmarks_and_large_unicode_objects_intact(tmp_path:
 
 
 @pytest.mark.long  # waits in real time
-@pytest.mark.parametrize("pairs", [4990, 50_000], ids=["the limit of Kubernetes", "above the limit of Python"])
-async def test_deeply_nested_object_does_not_hide_other_objects(tmp_path: Path, pairs: int) -> None:
+async def test_deeply_nested_object_does_not_hide_other_objects(tmp_path: Path) -> None:
     """Any tenant can store such a MeshService, and the controller and `meshq signals` list all of them."""
-    deep = '{"metadata": {"name": "deep"}, "spec": ' + '{"[\\"": [' * pairs + "]}" * pairs + "}"
+    deep = '{"metadata": {"name": "deep"}, "spec": ' + '{"[\\"": [' * 4990 + "]}" * 4990 + "}"
     plain = '{"metadata": {"name": "]plain"}}'
     page = f'{{"items": [{deep}, {plain}], "metadata": {{"resourceVersion": "1"}}}}'
     async with client_receiving(tmp_path, "200 OK", page) as client:

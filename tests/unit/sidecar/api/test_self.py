@@ -14,10 +14,7 @@ INVALID_PAUSES = {
     b'{"for": "soon"}': "for: 'soon'",
     b'{"for": "0s"}': "above 0",
     b'{"for": [5]}': "not a duration",
-    b'{"for": '
-    + b'{"":' * 48_000
-    + b"0"
-    + b"}" * 48_001: "",  # with a stack of 8 MiB, Python parses but cannot print it
+    b'{"for": ' + b"[" * 100 + b"]" * 100 + b"}": "nested more than 100 levels",
     b'{"reason": 5}': "reason:",
     b'{"reason": "a\\nb"}': "reason:",
     b'{"reason": "' + b"x" * 201 + b'"}': "reason:",
