@@ -6,7 +6,7 @@ first built as usual, so that FastAPI classifies its parameters, and then again 
 
 import inspect
 import io
-from annotationlib import Format, ForwardRef
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import reduce, wraps
 from operator import or_
@@ -23,7 +23,7 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from fastapi.routing import APIRoute, iter_route_contexts
 from starlette.routing import BaseRoute
 
-from meshq.sdk.annotations import iter_annotation_parts, unwrap_alias
+from meshq.sdk.annotations import iter_annotation_parts, iter_undefined_names, unwrap_alias
 from meshq.sdk.bodies import BINARY_CONTENT_TYPE
 from meshq.sdk.endpoints import Function, with_parameters
 from meshq.sdk.raw_bodies import get_raw_body_reader, has_path_type
@@ -100,12 +100,11 @@ def _check_types_are_defined(route_path: str | None, dependant: Dependant) -> No
         *dependant.cookie_params,
         *dependant.body_params,
     ):
-        for part in iter_annotation_parts(field.field_info.annotation):
-            if isinstance(part, ForwardRef):
-                raise TypeError(
-                    f"route {route_path}: the type {part.__forward_arg__} of the parameter {field.name} is not defined "
-                    "yet: define or import it before the handler"
-                )
+        if name := next(iter_undefined_names(field.field_info.annotation), None):
+            raise TypeError(
+                f"route {route_path}: the type {name} of the parameter {field.name} is not defined yet: define or "
+                "import it before the handler"
+            )
 
 
 def _check_paths_are_declared(route_path: str | None, dependant: Dependant) -> None:

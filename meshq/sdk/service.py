@@ -84,7 +84,9 @@ class Service(FastAPI):
     A parameter of type `bytes` receives the raw body. One of type `pathlib.Path` receives it as a file, in a temporary
     directory that is deleted after the response. A handler can return bytes, a `Path` or an open binary file, whose
     content is sent as `application/octet-stream`. A `Path` that would come from the query raises `TypeError`, unless it
-    is declared with `Query()`. So does a request parameter whose type is not defined before its handler.
+    is declared with `Query()`.
+
+    A parameter's type must be defined before its handler, unless a dependency fills the parameter.
 
     Set MESHQ_APP_CONCURRENCY on the sidecar: without it, slow jobs and events run one at a time.
 

@@ -17,6 +17,7 @@ import pytest
 from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response, UploadFile
 from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
+from typing_extensions import TypeAliasType  # noqa: UP035 - another class than that of `typing`
 
 from meshq import AppError, Context, MeshError, Operation, Retry, Service, SyncContext
 from meshq.sdk.bodies import MAX_BODY_BYTES
@@ -360,6 +361,7 @@ def test_upload_is_saved_after_authentication_and_within_limits(monkeypatch: pyt
 def take_path(source: Path) -> None: ...
 def take_optional_path(source: Path | None) -> None: ...
 def take_default_path(source: Path = Path("default")) -> None: ...
+def take_aliased_path(source: TypeAliasType("Source", Path | None)) -> None: ...
 
 
 @pytest.mark.parametrize(
@@ -368,11 +370,12 @@ def take_default_path(source: Path = Path("default")) -> None: ...
         lambda app: app.get("/")(take_path),
         lambda app: app.post("/")(take_optional_path),
         lambda app: app.post("/")(take_default_path),
+        lambda app: app.post("/")(take_aliased_path),
         lambda app: app.post("/", dependencies=[Depends(take_path)])(lambda: None),
         lambda app: app.include_router(APIRouter(routes=[APIRoute("/", take_path)])),
         lambda app: app.on("scanned")(take_optional_path),
     ],
-    ids=["GET", "optional", "default", "dependency", "router", "event"],
+    ids=["GET", "optional", "default", "alias", "dependency", "router", "event"],
 )
 def test_path_parameter_that_the_sender_would_choose_is_rejected(add_route: Callable[[Service], object]) -> None:
     with pytest.raises(TypeError, match=r"source.* any path"):
