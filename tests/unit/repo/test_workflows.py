@@ -24,6 +24,16 @@ def test_ci_runs_on_the_oldest_python_version_and_that_of_the_images() -> None:
     assert read_matrix("ci.yml", job="make")["python"] == [oldest, shipped]
 
 
+def test_jobs_install_python_before_they_run_make() -> None:
+    """A runner's own Python is too old. `make image` needs only Docker, and a container has its own Python."""
+    for file in (ROOT / ".github" / "workflows").iterdir():
+        for name, job in read_workflow(file.name)["jobs"].items():
+            script = "\n".join(step.get("uses") or step["run"] for step in job.get("steps", []))
+            command = re.search(r"(^| )make (?!image)", script, re.MULTILINE)
+            if command and "container" not in job:
+                assert "actions/setup-python" in script[: command.start()], f"job {name} of {file.name}"
+
+
 def test_nightly_workflow_runs_every_part_of_the_extended_suite() -> None:
     (suites,) = re.findall(r"test-suites := (.+)", (ROOT / "Makefile").read_text())
     assert read_matrix("nightly.yml", job="extended")["suite"] == suites.split()
