@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from meshq.core.errors import CODE_INFO, Code
 from meshq.core.http.messages import PROBLEM_TYPE_PREFIX, HttpResponse, get_error_code, get_header
+from meshq.core.parsing.nested_json import parse_json
 from meshq.sdk.times import Seconds, to_seconds
 
 APP_ERROR_CODE = "app-error"
@@ -263,7 +264,7 @@ def _parse_problem_body(response: HttpResponse) -> dict[str, Any]:
     if b"json" not in (get_header(response.headers, b"content-type") or b""):
         return {}
     try:
-        body = json.loads(response.body)
+        body = parse_json(response.body)
     except ValueError:
         return {}
     return body if isinstance(body, dict) else {}

@@ -4,7 +4,6 @@ Responses are untrusted and must be validated: any service can register an addre
 """
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -12,6 +11,7 @@ from urllib.parse import urlsplit
 
 from meshq.core.http.messages import Headers, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.names import format_service
+from meshq.core.parsing.nested_json import parse_json
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, Snapshot
 
 AdminRequestSender = Callable[[str, int, HttpRequest, float], Awaitable[HttpResponse | RequestFailure]]
@@ -62,7 +62,7 @@ async def query_sidecars(
             async with semaphore:
                 response = await send_request(url.hostname or "", url.port or 0, request, QUERY_TIMEOUT_SECONDS)
             if isinstance(response, HttpResponse) and response.status == 200:
-                responses[format_instance_name(instance)] = json.loads(response.body)
+                responses[format_instance_name(instance)] = parse_json(response.body)
 
     with suppress(TimeoutError):
         async with asyncio.timeout(TOTAL_TIMEOUT_SECONDS), asyncio.TaskGroup() as group:

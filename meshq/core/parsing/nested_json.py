@@ -5,7 +5,7 @@ Python's parser accepts tens of thousands of levels, far more than `repr`, `json
 
 import json
 import re
-from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 MAX_DEPTH = 100
@@ -17,17 +17,17 @@ class NestingError(ValueError):
     """JSON is nested more than `MAX_DEPTH` levels deep."""
 
     def __init__(self) -> None:
-        super().__init__(f"it is nested more than {MAX_DEPTH} levels deep")
+        super().__init__(f"it is nested more than {MAX_DEPTH} levels deep, which meshq does not accept")
 
 
-def parse_json(text: str | bytes, *, parse_constant: Callable[[str], Any] | None = None) -> Any:
+def parse_json(text: str | bytes) -> Any:
     """Parse JSON as `json.loads` does, up to `MAX_DEPTH` levels.
 
     Raises:
         ValueError: The text is not valid JSON, or is nested too deeply (`NestingError`).
     """
     try:
-        document = json.loads(text, parse_constant=parse_constant)
+        document = json.loads(text)
     except RecursionError:
         raise NestingError from None
     level = [document]
@@ -49,10 +49,10 @@ def parse_truncated_json(text: bytes) -> Any:
     Raises:
         ValueError: The text is not valid JSON. A syntax error inside a value that became null can go unnoticed.
     """
-    try:
+    with suppress(NestingError):
         return parse_json(text)
-    except NestingError:
-        return json.loads(_replace_deep_values(text))
+    # In an `except` block, the traceback would keep the first result in memory.
+    return json.loads(_replace_deep_values(text))
 
 
 def _replace_deep_values(text: bytes) -> bytes:

@@ -16,7 +16,6 @@ from urllib.parse import quote, unquote
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http.messages import Headers
-from meshq.core.parsing.nested_json import parse_json
 from meshq.core.parsing.units import parse_timestamp
 from meshq.core.protocol.wire import MAX_ORDERING_KEY_LENGTH
 
@@ -110,7 +109,7 @@ def parse_binary_event(
 
 def parse_batch(body: bytes | None) -> list[Any]:
     """Return the members of a batch, unvalidated. Raise ProblemError if the batch is malformed or too large."""
-    value = parse_body(body)
+    value = parse_json(body)
     if not isinstance(value, list):
         raise problem_error(Code.BAD_REQUEST, "a batch must be a JSON array of events")
     if len(value) > MAX_BATCH_SIZE:
@@ -126,7 +125,7 @@ def parse_structured_event(
     """Convert a structured-mode event to binary mode.
 
     Args:
-        value: The result of `parse_body`, or a member of a batch.
+        value: The result of `parse_json`, or a member of a batch.
         common_headers: Headers to add to the event.
         event_id: The id to use if the event has none.
         defaults: Values for other missing attributes.
@@ -252,10 +251,10 @@ def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not JSON")
 
 
-def parse_body(body: bytes | None) -> Any:
+def parse_json(body: bytes | None) -> Any:
     try:
-        return parse_json((body or b"").decode(), parse_constant=_reject_constant)
-    except ValueError as error:
+        return json.loads((body or b"").decode(), parse_constant=_reject_constant)
+    except (ValueError, RecursionError) as error:
         raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {str(error)[:200]}") from error
 
 
@@ -303,6 +302,8 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
         raise problem_error(
             Code.BAD_REQUEST, "the event data contains a number or string that cannot be encoded as JSON"
         ) from None
+    except RecursionError:  # the encoder needs more stack for each level than the parser
+        raise problem_error(Code.BAD_REQUEST, "the event data is nested too deeply") from None
 
 
 @lru_cache(maxsize=256)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq import Mesh, Problem, Retry, ServiceView, VersionView
+from meshq import AppError, Mesh, Problem, Retry, ServiceView, VersionView
 from meshq.core.errors import CODE_INFO, Code
 from meshq.core.errors import Problem as MeshProblem
 from meshq.core.http.messages import HttpRequest, HttpResponse
@@ -357,3 +357,8 @@ def test_client_only_instances_do_not_count_as_ready() -> None:
         VersionView("2.0.0", "orders.v2", 3, 2, (("ready", 2),)),
     )
     assert ServiceView("orders", versions, 7, False).ready == 2
+
+
+def test_error_whose_body_is_nested_too_deeply_is_an_app_error() -> None:
+    body = b'{"detail": ' + b"[" * 200_000 + b"]" * 200_000 + b"}"
+    assert isinstance(parse_call_error(HttpResponse(500, [(b"content-type", b"application/json")], body)), AppError)

@@ -15,7 +15,7 @@ from meshq.core.protocol.cloudevents import (
     detect_content_mode,
     parse_batch,
     parse_binary_event,
-    parse_body,
+    parse_json,
     parse_structured_event,
 )
 
@@ -226,14 +226,21 @@ def test_structured_event_takes_ordering_key_from_attribute() -> None:
         (b"{", "the body is not JSON"),
         (b"\xff\xfe", "the body is not JSON"),
         (b'{"data": NaN}', "NaN is not JSON"),
-        (b'{"data": ' + b"[" * 100 + b"]" * 100 + b"}", "nested more than 100 levels"),
+        (b"[" * 100_000, "the body is not JSON"),
         (b"[]", "an event must be a JSON object"),
     ],
 )
 def test_body_that_is_not_json_object_is_rejected(body: bytes | None, message: str) -> None:
-    code, detail = get_rejection(lambda given: parse_structured(parse_body(given)), body)
+    code, detail = get_rejection(lambda given: parse_structured(parse_json(given)), body)
     assert code is Code.BAD_REQUEST
     assert message in detail
+
+
+def test_data_that_is_nested_too_deeply_to_encode_is_rejected() -> None:
+    data: Any = None
+    for _ in range(200_000):
+        data = {"a": data}
+    assert get_rejection(parse_structured, {"data": data}) == (Code.BAD_REQUEST, "the event data is nested too deeply")
 
 
 def test_batch_must_be_array_within_size_limit() -> None:
