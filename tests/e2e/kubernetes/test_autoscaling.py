@@ -228,9 +228,12 @@ def test_external_metrics_api_accepts_only_the_api_server(shop: Installation) ->
             return None
 
     authority = shop.kube.front_proxy_ca
-    wait_for(lambda: get_status(authority.issue_cert(common_name="front-proxy-client")) == 200, TIMEOUT, "HTTPS")
-    assert get_status(authority.issue_cert(common_name="someone")) == 403
-    assert get_status(trustme.CA().issue_cert(common_name="front-proxy-client")) is None
+    def issue(issuer: trustme.CA, common_name: str) -> trustme.LeafCert:
+        return issuer.issue_cert("front-proxy-client", common_name=common_name)  # only the common name counts
+
+    wait_for(lambda: get_status(issue(authority, "front-proxy-client")) == 200, TIMEOUT, "HTTPS")
+    assert get_status(issue(authority, "someone")) == 403
+    assert get_status(issue(trustme.CA(), "front-proxy-client")) is None
     assert get_status(None) is None
 
 

@@ -134,7 +134,7 @@ class KubernetesCluster:
         self.front_proxy_ca = trustme.CA()
         """Issues the client certificate with which the API server calls aggregated APIs."""
         self.front_proxy_ca.cert_pem.write_to_path(str(folder / "front-proxy-ca.crt"))
-        proxy_client = self.front_proxy_ca.issue_cert(common_name="front-proxy-client")
+        proxy_client = self.front_proxy_ca.issue_cert("front-proxy-client", common_name="front-proxy-client")
         proxy_client.private_key_and_cert_chain_pem.write_to_path(str(folder / "front-proxy.pem"))
         self.token.write_text("administrator")
         (folder / "tokens").write_text('administrator,administrator,1,"system:masters"\n')
