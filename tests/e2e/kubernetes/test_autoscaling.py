@@ -228,6 +228,7 @@ def test_external_metrics_api_accepts_only_the_api_server(shop: Installation) ->
             return None
 
     authority = shop.kube.front_proxy_ca
+
     def issue(issuer: trustme.CA, common_name: str) -> trustme.LeafCert:
         return issuer.issue_cert("front-proxy-client", common_name=common_name)  # only the common name counts
 

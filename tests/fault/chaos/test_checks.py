@@ -8,6 +8,7 @@ from tests.fault.chaos.checks import (
     Finding,
     check_cancellations,
     check_failures,
+    check_final_states,
     check_losses,
     check_order,
     check_repeats,
@@ -125,6 +126,21 @@ def test_key_order_may_break_only_if_the_broker_fails_beside_another_fault(fault
     first = JOB._replace(sender=JOB.sender._replace(headers=(("Meshq-Key", "k"),)))
     attempts = [SUCCESS._replace(request_id="b", started_at=105), SUCCESS._replace(started_at=106)]
     assert list_verdicts(check_order(History([fault], [first, first._replace(id="b")], attempts))) == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("full_since", "status", "state", "verdict"),
+    [
+        (200, 204, "404", "excused"),
+        (0, 204, "404", "violation"),
+        (200, 409, "404", "violation"),
+        (200, 204, "pending", "violation"),
+    ],
+)
+def test_full_redis_may_forget_only_a_cancelled_job(full_since: float, status: int, state: str, verdict: str) -> None:
+    job = JOB._replace(cancellation=Cancellation(sent_at=100, ended_at=101, status=status))
+    fault = make_fault("redis-full", since=full_since, level="worse")
+    assert list_verdicts(check_final_states(History([fault], [job], [], {job.message_id: state}))) == [verdict]
 
 
 def test_no_fault_excuses_a_loss() -> None:

@@ -78,6 +78,22 @@ async def test_full_redis_shortens_only_the_default_retention_of_idle_services(h
     assert ((await shop.result(new_id)).status, (await mail.result(explicit_id)).status) == (404, 200)
 
 
+async def test_full_redis_forgets_a_cancelled_job_only_after_its_message_has_left_the_queue(harness: Harness) -> None:
+    harness.retention = RetentionLimits(result_ttl=1, evicted_job_ttl=10)  # so that the history evicts the job
+    orders = await harness.start("orders")
+    shop = await harness.start_client("shop")
+    await harness.control_port()
+    job_id = await shop.send("orders", headers={"Meshq-Delay": "100s"})
+    await shop.api(f"DELETE /v1/jobs/{job_id}")
+    harness.faults.fill_redis(0.8)
+
+    await asyncio.sleep(105)
+    assert (await shop.result(job_id)).status == 410
+    await asyncio.sleep(10 + TRIM_INTERVAL_SECONDS)
+    assert (await shop.result(job_id)).status == 404
+    assert not orders.app.requests
+
+
 async def test_full_redis_keeps_the_result_of_a_child_while_its_parent_waits(harness: Harness) -> None:
     harness.retention = RetentionLimits(result_ttl=1)  # so that the history evicts the children
     documents = await harness.start("documents", MESHQ_RESULT_TTL="6s")
