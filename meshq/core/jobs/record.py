@@ -143,7 +143,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     root: str = ""
     """The ID of a child's top-level ancestor."""
     result_until_ms: int = 0
-    """Until when the result of a succeeded or failed job is guaranteed. If it is missing earlier, it did not fit."""
+    """Until when a finished job's outcome is guaranteed. A result that is missing earlier did not fit."""
     is_interrupted: bool = False
     """Whether a drain has interrupted the latest attempt, or will have done so if the lease expires."""
     interruptions: int = 0

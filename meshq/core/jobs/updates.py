@@ -159,7 +159,7 @@ class Report(_MessageCommand, frozen=True, kw_only=True):
     result: bytes | None = None
     """The encoded result of a job that has succeeded or failed, unless there is no room for it."""
     result_ttl_ms: int = 0
-    """How long the result is kept; 0 for the default retention."""
+    """How long a finished job's outcome is kept; 0 for the default retention."""
 
 
 class Keep(_Command, frozen=True, kw_only=True):

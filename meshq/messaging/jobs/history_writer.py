@@ -338,6 +338,7 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
                 submission=request.durable_options.submission,
                 replays=request.replays,
                 path=get_job_path(request.target),
+                result_ttl_ms=request.durable_options.result_ttl_ms,
             )
     for (caller, _), caller_updates in updates.items():
         for batch in _split_into_batches(caller_updates):

@@ -131,13 +131,16 @@ def test_key_order_may_break_only_if_the_broker_fails_beside_another_fault(fault
 @pytest.mark.parametrize(
     ("full_since", "status", "state", "verdict"),
     [
-        (200, 204, "404", "excused"),
+        (105, 204, "404", "excused"),
         (0, 204, "404", "violation"),
-        (200, 409, "404", "violation"),
-        (200, 204, "pending", "violation"),
+        (200, 204, "404", "violation"),
+        (105, 409, "404", "violation"),
+        (105, 204, "pending", "violation"),
     ],
 )
-def test_full_redis_may_forget_only_a_cancelled_job(full_since: float, status: int, state: str, verdict: str) -> None:
+def test_full_redis_may_forget_only_a_job_that_is_cancelled_meanwhile(
+    full_since: float, status: int, state: str, verdict: str
+) -> None:
     job = JOB._replace(cancellation=Cancellation(sent_at=100, ended_at=101, status=status))
     fault = make_fault("redis-full", since=full_since, level="worse")
     assert list_verdicts(check_final_states(History([fault], [job], [], {job.message_id: state}))) == [verdict]

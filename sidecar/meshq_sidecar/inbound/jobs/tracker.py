@@ -199,11 +199,10 @@ class JobTracker:
         job = self._jobs.get(message.handle)
         if job is None or job.final_report is None:
             return
-        report = job.final_report
+        report = replace(job.final_report, result_ttl_ms=get_result_ttl_ms(self._context, message.request))
         try:
             if result is not None and report.state is not JobState.CANCELLED:
-                ttl_ms = get_result_ttl_ms(self._context, message.request)
-                report = replace(report, result=encode(result), result_ttl_ms=ttl_ms)
+                report = replace(report, result=encode(result))
                 report = await self._results.fit(report, message, result)
             job.lease_report = None  # a renewal must not follow the outcome
             while not await self._try_write(message, report):  # noqa: ASYNC110 - only a write shows that Redis is back

@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from meshq.control.jobs.history import TRIM_INTERVAL_SECONDS
 from meshq.core.delivery.idempotency import RetentionLimits
 from tests.support.harness import Harness
@@ -78,8 +80,33 @@ async def test_full_redis_shortens_only_the_default_retention_of_idle_services(h
     assert ((await shop.result(new_id)).status, (await mail.result(explicit_id)).status) == (404, 200)
 
 
+@pytest.mark.parametrize("how", ["DELETE", "purge"])
+async def test_cancelled_job_that_the_history_has_evicted_lasts_for_its_retention_time(
+    harness: Harness, how: str
+) -> None:
+    harness.retention = RetentionLimits(result_ttl=1, evicted_job_ttl=1, max_finished_jobs=0, min_finished_jobs=0)
+    orders = await harness.start("orders")
+    shop = await harness.start_client("shop", MESHQ_RESULT_TTL="30s")
+    await orders.stop()
+    job_id = await shop.send("orders")
+    harness.faults.fill_redis(0.7)
+
+    if how == "purge":
+        await harness.cli("queues", "purge", "orders", "--yes")
+    else:
+        await shop.api(f"DELETE /v1/jobs/{job_id}")
+        await harness.start("orders")
+        await asyncio.sleep(1)
+    harness.faults.fill_redis(0.8)
+
+    await asyncio.sleep(25)
+    assert (await shop.result(job_id)).status == 410
+    await asyncio.sleep(10)
+    assert (await shop.result(job_id)).status == 404
+
+
 async def test_full_redis_forgets_a_cancelled_job_only_after_its_message_has_left_the_queue(harness: Harness) -> None:
-    harness.retention = RetentionLimits(result_ttl=1, evicted_job_ttl=10)  # so that the history evicts the job
+    harness.retention = RetentionLimits(evicted_job_ttl=10, max_finished_jobs=0, min_finished_jobs=0)
     orders = await harness.start("orders")
     shop = await harness.start_client("shop")
     await harness.control_port()

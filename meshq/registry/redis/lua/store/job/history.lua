@@ -124,7 +124,8 @@ local function evict(history, cursor)
   local ttl_ms = get_remaining_ms(settled_ms + limits.evicted_ttl_ms, limits.evicted_ttl_ms)
   local result_ttl_ms = get_remaining_ms(record[RESULT_UNTIL_MS], limits.finished_ttl_ms)
   local has_result = redis.call('PEXPIRE', key .. RESULT_SUFFIX, format_int(result_ttl_ms)) == 1
-  if has_result or uses_less_than(SHRINK_FILL) then -- a status without a result has no quota
+  -- A status without a result has no quota. A cancellation got its guarantee only if there was room for it.
+  if has_result or record[STATE] == 'cancelled' or uses_less_than(SHRINK_FILL) then
     ttl_ms = math.max(ttl_ms, result_ttl_ms)
   end
   redis.call('PEXPIRE', key, format_int(ttl_ms))

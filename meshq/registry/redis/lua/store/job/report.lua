@@ -106,6 +106,7 @@ function apply.report(stored, report, job)
     set_result(record, report, job)
   elseif report.state == 'cancelled' then
     record[ACQUIRED_MS] = now -- the cancellation may be old, but its message is only now being acknowledged (see `evict`)
+    set_cancelled_result(record, report, job)
   end
   return record
 end
