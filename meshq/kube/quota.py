@@ -18,7 +18,6 @@ MAX_NAMESPACE_BYTES = 8 * MIB
 """The limit for all objects of one kind in one namespace."""
 STATUS_BYTES = 16 * KIB
 """The status bytes that are exempt from the limits, so that writing a status does not get its object rejected."""
-_ABOVE_EVERY_LIMIT_BYTES = 2**40
 
 
 def estimate_memory(text: bytes) -> int:
@@ -28,11 +27,8 @@ def estimate_memory(text: bytes) -> int:
 
 
 def measure(value: object) -> int:
-    """Return the approximate size in bytes of parsed JSON. Nesting that Python cannot traverse exceeds every limit."""
-    try:
-        return estimate_memory(repr(value).encode())
-    except RecursionError:
-        return _ABOVE_EVERY_LIMIT_BYTES
+    """Return the approximate size in bytes of parsed JSON."""
+    return estimate_memory(repr(value).encode())
 
 
 def select_mesh_service(obj: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -52,7 +52,7 @@ def _load_json(body: bytes) -> Any:
     try:
         document = parse_json(body)
     except ValueError as error:
-        raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
+        raise problem_error(Code.BAD_REQUEST, f"cannot parse the body as JSON: {error}") from error
     return _check_unicode(document)
 
 

@@ -113,7 +113,7 @@ def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, An
     try:
         fields = parse_json(body.decode())
     except ValueError as error:
-        raise ValueError(f"the body is not JSON: {error}") from error
+        raise ValueError(f"cannot parse the body as JSON: {error}") from error
     if not isinstance(fields, dict):
         raise ValueError(f"the body is not an object with {_format_keys(allowed_keys)}")  # noqa: TRY004
     unknown_keys = sorted(fields.keys() - allowed_keys)

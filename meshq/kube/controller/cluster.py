@@ -367,7 +367,7 @@ def _parse_spec(mesh_service: KubeObject) -> MeshServiceSpec | Condition:
         errors.append(f"spec.access: {error}")
     except ValidationError as error:
         errors += [f"{'.'.join(map(str, ('spec', *item['loc'])))}: {item['msg']}" for item in error.errors()]
-    except (TypeError, RecursionError) as error:
+    except TypeError as error:
         errors.append(f"spec: {error}")
     return Condition(is_true=False, reason="InvalidSpec", message="; ".join(errors))
 

@@ -166,7 +166,7 @@ def _parse_subscription(name: str, body: bytes | None, namespace: str) -> Subscr
     try:
         document = parse_json((body or b"").decode())
     except ValueError as error:
-        raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
+        raise problem_error(Code.BAD_REQUEST, f"cannot parse the body as JSON: {error}") from error
     with as_problem_error(Code.BAD_REQUEST, "the subscription is malformed"):
         return parse_subscription(document, name).qualify(namespace)
 

@@ -298,7 +298,7 @@ async def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_ent
         ],
         2: {"detail": "this is no sidecar"},
         4: hostile,
-        5: b"[" * 100_000,
+        5: b"[" * 101 + b"]" * 101,
     }
 
     async def send_request(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse | RequestFailure:

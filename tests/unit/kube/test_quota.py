@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core.parsing.nested_json import MAX_DEPTH
 from meshq.kube import quota
 from meshq.kube.api import watch
 from meshq.kube.api.watch import ObjectCache
@@ -57,7 +58,7 @@ async def test_full_namespace_keeps_its_earlier_objects_and_does_not_affect_othe
 
 async def test_object_size_counts_values_and_not_only_text() -> None:
     nested: list[Any] = []
-    for _ in range(100_000):
+    for _ in range(MAX_DEPTH):
         nested = [nested]
     source = Source(make_object("a", "text"), make_object("a", "values", [0] * 100), make_object("a", "deep", nested))
     cache = ObjectCache(source, "", max_object_bytes=5000)

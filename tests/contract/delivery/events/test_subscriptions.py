@@ -214,7 +214,7 @@ async def test_subscription_is_pending_until_the_broker_is_available(harness: Ha
     ("name", "body", "named"),
     [
         ("Settled", subscription(), "'Settled'"),
-        ("settled", None, "not JSON"),
+        ("settled", None, "cannot parse the body"),
         ("settled", [], "map"),
         ("settled", {"event": "x", "pth": "/x"}, "pth"),
         ("settled", subscription("other"), "'other'"),

@@ -83,7 +83,7 @@ async def test_policy_is_accepted_as_yaml(harness: Harness, kind: str) -> None:
 @pytest.mark.parametrize(
     ("body", "kind", "messages"),
     [
-        (b"{", "application/json", ["the body is not JSON"]),
+        (b"{", "application/json", ["cannot parse the body as JSON"]),
         (b"a: [", "application/yaml", ["neither JSON nor YAML in line"]),
         (b"a: &x 1\nb: *x\n", "application/yaml", ["alias"]),
         (b"[1]", "application/json", ["must be a map"]),
@@ -101,7 +101,7 @@ async def test_policy_is_accepted_as_yaml(harness: Harness, kind: str) -> None:
         (b'{"\\ud800": 1}', "text/plain", ["lone surrogate"]),
         (b'"\\ud800": 1', "application/yaml", ["lone surrogate"]),
         (b"[" * 20_000, "application/yaml", ["nested more than 20 levels deep"]),
-        (b"[" * 20_000, "application/json", ["the body is not JSON"]),
+        (b"[" * 20_000, "application/json", ["cannot parse the body as JSON"]),
     ],
 )
 async def test_invalid_policy_body_is_rejected_with_all_errors(

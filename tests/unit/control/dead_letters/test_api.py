@@ -105,8 +105,8 @@ async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harne
         ({"since": "yesterday"}, {"Meshq-Api": "1"}, 400, "since: 'yesterday' is neither"),
         ({"all": True, "limit": 1.5}, {"Meshq-Api": "1"}, 400, "limit: must be a whole number"),
         ({"all": True, "limit": 0}, {"Meshq-Api": "1"}, 400, "limit: must be greater"),
-        (b"{", {"Meshq-Api": "1"}, 400, "the body is not JSON"),
-        (b"[" * 60_000, {"Meshq-Api": "1"}, 400, "the body is not JSON"),
+        (b"{", {"Meshq-Api": "1"}, 400, "cannot parse the body as JSON"),
+        (b"[" * 60_000, {"Meshq-Api": "1"}, 400, "cannot parse the body as JSON"),
         (b"[]", {"Meshq-Api": "1"}, 400, "body: must be a map"),
     ],
 )

@@ -7,9 +7,9 @@ import pytest
 from tests.support.harness import Harness
 
 INVALID_PAUSES = {
-    b"{": "not JSON",
-    b"\xff": "not JSON",
-    b"[" * 100_000: "not JSON",
+    b"{": "cannot parse the body",
+    b"\xff": "cannot parse the body",
+    b"[" * 100_000: "cannot parse the body",
     b"[]": "not an object",
     b'{"for": "soon"}': "for: 'soon'",
     b'{"for": "0s"}': "above 0",
