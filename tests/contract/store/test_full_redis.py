@@ -91,6 +91,22 @@ async def test_purge_stores_nothing_for_jobs_without_a_record(stores: RedisStore
     assert replies["j0"].decision is StartDecision.CANCELLED
 
 
+async def test_large_purge_keeps_only_its_allowance_when_redis_is_short_of_memory(stores: RedisStoreBackend) -> None:
+    stores.retention = RetentionLimits(evicted_job_ttl=SHORT_TTL_SECONDS, max_finished_jobs=0, min_finished_jobs=0)
+    store = await stores.connect()
+    await apply_to_all(store, "large", 2000, Accept())
+    await apply_to_all(store, "small", 10, Accept())
+    await fill_to(stores, 0.72)  # the allowance scales to about 500 jobs
+
+    await apply_to_all(store, "large", 2000, PURGE)
+    await apply_to_all(store, "small", 10, PURGE)
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+
+    async with stores.redis() as client:
+        assert 400 < len(await client.keys("*:job:{large/shop}:j*")) < 600
+        assert len(await client.keys("*:job:{small/shop}:j*")) == 10
+
+
 async def test_oldest_results_of_all_histories_go_first_but_none_that_is_guaranteed(stores: RedisStoreBackend) -> None:
     stores.retention = RetentionLimits(result_ttl=SHORT_TTL_SECONDS, evicted_job_ttl=SHORT_TTL_SECONDS)
     store = await stores.connect()

@@ -131,11 +131,11 @@ def test_key_order_may_break_only_if_the_broker_fails_beside_another_fault(fault
 @pytest.mark.parametrize(
     ("full_since", "status", "state", "verdict"),
     [
-        (105, 204, "404", "excused"),
+        (90, 204, "404", "excused"),
         (0, 204, "404", "violation"),
         (200, 204, "404", "violation"),
-        (105, 409, "404", "violation"),
-        (105, 204, "pending", "violation"),
+        (90, 409, "404", "violation"),
+        (90, 204, "pending", "violation"),
     ],
 )
 def test_full_redis_may_forget_only_a_job_that_is_cancelled_meanwhile(

@@ -18,10 +18,12 @@ from contextlib import contextmanager
 from redis import Redis
 
 from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.record import JobState
 from meshq.core.jobs.results import decode_result
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, Subset
 from meshq.registry.redis.store.job_prelude import RESULT_SUFFIX
+from meshq.registry.redis.store.jobs import decode_job_record
 from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender
 from tests.fault.support.deployment import Deployment
 from tests.support.processes.pods import SidecarProcess, http_request
@@ -140,7 +142,7 @@ class Workload:
         ]
 
     def collect_results(self, *, then_flush: bool = False) -> None:
-        """Read the jobs' results from Redis in bulk, because polling each status URL is slower than the load.
+        """Read the jobs' outcomes from Redis in bulk, because polling each status URL is slower than the load.
 
         `then_flush` deletes Redis's data in the same transaction, so that this loss hides no job that was stuck.
         """
@@ -149,12 +151,15 @@ class Workload:
         with Redis.from_url(self._redis.master.url) as client:
             pipeline = client.pipeline(transaction=then_flush)
             for message_id in message_ids:
-                pipeline.get(f"meshq:default:job:{{{services[message_id]}/shop}}:{message_id}{RESULT_SUFFIX}")
+                key = f"meshq:default:job:{{{services[message_id]}/shop}}:{message_id}"
+                pipeline.mget(key, key + RESULT_SUFFIX)
             if then_flush:
                 pipeline.flushall()
-            for message_id, encoded in zip(message_ids, pipeline.execute(), strict=False):
-                if encoded is not None:
-                    self.job_states[message_id] = "failed" if decode_result(encoded).failure_reason else "done"
+            for message_id, (record, result) in zip(message_ids, pipeline.execute(), strict=False):
+                if result is not None:
+                    self.job_states[message_id] = "failed" if decode_result(result).failure_reason else "done"
+                elif record is not None and decode_job_record(record).state == JobState.CANCELLED:
+                    self.job_states[message_id] = "failed"
 
     def poll_unfinished_jobs(self) -> None:
         for message_id in self._list_unfinished_jobs():

@@ -6,6 +6,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     job:{<service>/<caller>}:<id>           a `JobRecord`, as a msgpack array (job/record.lua)
     job:{<service>/<caller>}:<id>:result    its result (job/result.lua)
     job:{<service>/<caller>}:unique:<hash>  the latest job with a unique key (job/replace.lua)
+    job:{<service>/<caller>}:statuses       the number of evicted jobs that were kept without a result (job/history.lua)
     jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
     jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing

@@ -199,7 +199,7 @@ class JobTracker:
         job = self._jobs.get(message.handle)
         if job is None or job.final_report is None:
             return
-        report = replace(job.final_report, result_ttl_ms=get_result_ttl_ms(self._context, message.request))
+        report = job.final_report
         try:
             if result is not None and report.state is not JobState.CANCELLED:
                 report = replace(report, result=encode(result))
@@ -554,7 +554,8 @@ class JobTracker:
         released = replace(
             report, lease_until_ms=_NO_LEASE, status=status, is_interrupted=attempt.is_interrupted, finished_ms=now_ms
         )
-        finished = replace(released, overrides_lease=True)
+        result_ttl_ms = get_result_ttl_ms(self._context, job.message.request)
+        finished = replace(released, overrides_lease=True, result_ttl_ms=result_ttl_ms)
         match attempt.decision:
             case Completion(response):
                 status = response.status if isinstance(response, HttpResponse) else _NO_STATUS

@@ -96,8 +96,6 @@ async def test_cancelled_job_that_the_history_has_evicted_lasts_for_its_retentio
     else:
         await shop.api(f"DELETE /v1/jobs/{job_id}")
         await harness.start("orders")
-        await asyncio.sleep(1)
-    harness.faults.fill_redis(0.8)
 
     await asyncio.sleep(25)
     assert (await shop.result(job_id)).status == 410

@@ -5,6 +5,7 @@
 local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local WAITING_ENTRY_FORMAT = '%s %d:' .. CURSOR_TIME_FORMAT
 local MIN_LISTED_JOBS = 100
+local MAX_KEPT_STATUSES = 10000 -- per history and retention time, on a server of the default size: about 1% of it
 local RECORD_BYTES = 550 -- approximately what Redis needs for a record, its key and its index entry
 local new_record_count = 0 -- in this call, which get_memory() does not reflect
 
@@ -110,6 +111,25 @@ local function get_remaining_ms(time_ms, max_ms)
   return time_ms > now and math.min(time_ms - now, max_ms) or 0
 end
 
+-- Returns whether an evicted job without a stored result, such as a cancelled one, may keep its status for `ttl_ms`.
+--
+-- It has no quota, so a purge or a stream of unique jobs could otherwise take the room of all histories and results.
+local function reserve_status(history, ttl_ms)
+  if ttl_ms == 0 or uses_less_than(SHRINK_FILL) then
+    return true
+  end
+  local key = history.prefix .. 'statuses'
+  local count = parse_count(call_shared('HGET', key, 'count')) or 0
+  if get_fill() >= GUARANTEED_SHARE_FILL or count >= MAX_KEPT_STATUSES * get_memory().scale then
+    return false
+  end
+  redis.call('HSET', key, 'count', format_int(count + 1))
+  if count == 0 then
+    redis.call('PEXPIRE', key, format_int(ttl_ms))
+  end
+  return true
+end
+
 -- Lets the record and the result of a job that is no longer listed expire as early as their guarantees allow.
 local function evict(history, cursor)
   local limits = history.limits
@@ -124,8 +144,7 @@ local function evict(history, cursor)
   local ttl_ms = get_remaining_ms(settled_ms + limits.evicted_ttl_ms, limits.evicted_ttl_ms)
   local result_ttl_ms = get_remaining_ms(record[RESULT_UNTIL_MS], limits.finished_ttl_ms)
   local has_result = redis.call('PEXPIRE', key .. RESULT_SUFFIX, format_int(result_ttl_ms)) == 1
-  -- A status without a result has no quota. A cancellation got its guarantee only if there was room for it.
-  if has_result or record[STATE] == 'cancelled' or uses_less_than(SHRINK_FILL) then
+  if has_result or reserve_status(history, result_ttl_ms) then
     ttl_ms = math.max(ttl_ms, result_ttl_ms)
   end
   redis.call('PEXPIRE', key, format_int(ttl_ms))

@@ -101,12 +101,10 @@ function apply.report(stored, report, job)
     record[CANCELLED_BY] = ''
     record[HOLDER] = ''
     record[IS_ALONE] = false
-  end
-  if report.state == 'succeeded' or report.state == 'failed' then
     set_result(record, report, job)
-  elseif report.state == 'cancelled' then
+  end
+  if report.state == 'cancelled' then
     record[ACQUIRED_MS] = now -- the cancellation may be old, but its message is only now being acknowledged (see `evict`)
-    set_cancelled_result(record, report, job)
   end
   return record
 end

@@ -29,14 +29,6 @@ local function set_result(record, report, job)
   redis.call('SET', job.key .. RESULT_SUFFIX, report.result, 'PX', format_int(ttl_ms))
 end
 
--- A cancelled job's state is its result. That uses no quota, so it is guaranteed only while Redis has room.
-local function set_cancelled_result(record, report, job)
-  redis.call('DEL', job.key .. RESULT_SUFFIX) -- that of an earlier failure
-  if uses_less_than(HISTORY_FILL) then
-    record[RESULT_UNTIL_MS] = now + get_guaranteed_ms(report, job)
-  end
-end
-
 local function extend_result(record, command, job)
   local ttl_ms = get_guaranteed_ms(command, job)
   record[RESULT_UNTIL_MS] = math.max(record[RESULT_UNTIL_MS], now + ttl_ms)
