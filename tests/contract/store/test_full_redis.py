@@ -1,6 +1,7 @@
 """The job history in a real Redis that is short of memory."""
 
 import asyncio
+import math
 from collections.abc import Iterator
 
 import pytest
@@ -96,14 +97,15 @@ async def test_large_purge_keeps_only_its_allowance_when_redis_is_short_of_memor
     store = await stores.connect()
     await apply_to_all(store, "large", 2000, Accept())
     await apply_to_all(store, "small", 10, Accept())
-    await fill_to(stores, 0.72)  # the allowance scales to about 500 jobs
+    await fill_to(stores, 0.72)
 
     await apply_to_all(store, "large", 2000, PURGE)
     await apply_to_all(store, "small", 10, PURGE)
     await stores.advance(2 * SHORT_TTL_SECONDS)
 
     async with stores.redis() as client:
-        assert 400 < len(await client.keys("*:job:{large/shop}:j*")) < 600
+        allowance = 10_000 * (await client.info("memory"))["maxmemory"] / 2**29
+        assert len(await client.keys("*:job:{large/shop}:j*")) == math.ceil(allowance) < 2000
         assert len(await client.keys("*:job:{small/shop}:j*")) == 10
 
 
