@@ -298,7 +298,8 @@ def replay(
         bool,
         typer.Option(
             "--force",
-            help="Also replay messages that were already replayed 10 times, or that came from another topic's queue.",
+            help="Also replay messages that were already replayed 10 times, that came from another topic's queue, or that a "
+            "later unique job has replaced.",
         ),
     ] = False,
     select_all: AllOption = False,

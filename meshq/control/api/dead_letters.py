@@ -136,7 +136,7 @@ class Replay(Selection):
     to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS_PATTERN}$"})] | None = None
     """Replay to this address, such as `orders@2`, instead of the original queue. A bare name is in the topic's namespace."""
     force: StrictBool | None = None
-    """Also replay messages that have reached the replay limit, or whose recorded queue belongs to another topic."""
+    """Also replay messages that are at the replay limit, from another topic's queue, or replaced by a later unique job."""
     fresh: StrictBool | None = None
     """Run each job from its start, and its children again, instead of resuming it."""
 

@@ -131,7 +131,7 @@ class DeadLetterReplayer:
         dead_letter = decode_dead_letter(delivery)
         action = self.plan_action(dead_letter)
         if isinstance(action, ReplayMessage):
-            action = await self.jobs.prepare_replay(dead_letter, action)
+            action = await self.jobs.prepare_replay(dead_letter, action, force=self.force)
         return _ReplayPlan(dead_letter, delivery, action)
 
     async def _build_plans(self, deliveries: Sequence[Delivery]) -> list[_ReplayPlan]:

@@ -15,7 +15,7 @@ from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.diagnostics.redaction import redact_body
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse, filter_response_headers, get_error_code, get_header
-from meshq.core.jobs.record import BODIES_BY_FORM, RESULT_NOT_STORED, JobState, to_printable
+from meshq.core.jobs.record import BODIES_BY_FORM, RESULT_NOT_STORED, JobRecord, JobState, to_printable
 from meshq.core.parsing.nested_json import parse_json
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.blobs import BlobRef
@@ -58,6 +58,13 @@ def get_contentless_form(result: Result) -> str:
     if not isinstance(result, Response) or result.blob is not None or result.failure_reason:
         return ""
     return next((form for form, body in BODIES_BY_FORM.items() if result.body == body), "")
+
+
+def rebuild_result(job_id: str, record: JobRecord) -> Response:
+    """Return the result that a record's `result_form` stands for. That must be a key of `BODIES_BY_FORM`."""
+    body = BODIES_BY_FORM[record.result_form]
+    headers = [(b"Content-Type", b"application/json")] if body else []
+    return Response(id=job_id, status=record.status, headers=headers, body=body, attempt=max(1, record.attempt))
 
 
 def make_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> Result:

@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS, LARGE_RESPONSE_BYTES
 from meshq.core.jobs.record import NO_MAJOR, NO_PERCENT, JobRecord, JobState
+from meshq.core.protocol.message import Uniqueness
 
 JOB_LEASE_MS = 10_000
 """How long the job of a dead holder waits. A lease is renewed after a third of this time."""
@@ -54,7 +55,7 @@ A replacement joins the end of the queue, so steady submissions would otherwise 
 MAX_POSTPONEMENT_DELAYS = 10
 """Raises `MAX_POSTPONEMENT_MS` to this multiple of a job's delay."""
 MAX_REORDER_MS = 500
-"""A unique job replaces none that was sent more than this much later: its `Replace` may have timed out, and be late."""
+"""How far the clocks of two sidecars may differ. If they send unique jobs within this time, neither counts as earlier."""
 
 
 class _Command(Struct, frozen=True, tag=str.lower):
@@ -69,6 +70,9 @@ class _MessageCommand(_Command, frozen=True, kw_only=True):
     submission: str = ""
     replays: int = 0
     major: int = NO_MAJOR
+    key: str = ""
+    """The `IdempotencyKey.name`, if the job has an idempotency key."""
+    unique: Uniqueness | None = None
 
 
 class Accept(_MessageCommand, frozen=True, kw_only=True):
@@ -84,7 +88,6 @@ class Accept(_MessageCommand, frozen=True, kw_only=True):
 class Replace(Accept, frozen=True, kw_only=True):
     """An `Accept` that also replaces the latest job with the same unique key. It must be alone in its write."""
 
-    unique_key: str
     max_postponement_ms: int
 
 
@@ -118,6 +121,7 @@ class Acquire(_MessageCommand, frozen=True, kw_only=True):
             submission=self.submission,
             replays=self.replays,
             major=self.major,
+            key=self.key,
             instance=self.instance,
             version=self.version,
             holder=self.holder,
@@ -168,12 +172,17 @@ class Report(_MessageCommand, frozen=True, kw_only=True):
     result_form: str = ""
     result_ttl_ms: int = 0
     """How long a finished job's outcome is kept; 0 for the default retention."""
+    credentials_hash: str = ""
+    """Set if the app has completed a job with a `key`. The report then also stores that key's `KeySuccess`."""
+    replaced_by: str = ""
 
 
 class Keep(_Command, frozen=True, kw_only=True):
     """A waiting parent needs the job's result, which is then guaranteed as if the job had just finished."""
 
     result_ttl_ms: int
+    skips_charged: bool = False
+    """Whether a result that uses quota is left as it is."""
 
 
 class Discard(_Command, frozen=True):
@@ -232,6 +241,10 @@ class StartDecision(Enum):
     ELSEWHERE = "elsewhere"  # another copy of the job's message is running, or waiting for its retry
     FINISHED = "finished"
     CANCELLED = "cancelled"
+    DUPLICATE = (
+        "duplicate"  # the record is unfinished or gone, but a job with the message's idempotency key has succeeded
+    )
+    REPLACED = "replaced"  # a later job with its unique key has started. The reply's record names it in `replaced_by`
     FULL = "full"  # the job could start, but Redis has no room for its outcome. Only an `Acquire` gets this
     UNREADABLE = "unreadable"  # this release cannot read the record, so the command has not been applied
 

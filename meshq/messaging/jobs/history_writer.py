@@ -88,17 +88,18 @@ class JobWriter:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms, update.due_ms)
         self._flush_loop.wake()
 
-    async def record_accepted(self, request: Request, topic: str) -> JobRecord | None:
+    async def record_accepted(self, request: Request, topic: str, key: str = "") -> JobRecord | None:
         """Write the caller's record of a job that the broker or the spool has accepted.
 
         Nothing else knows of a waiting job, so its record must not depend on this process once the client has its
-        response. During a store outage, the record is queued instead, because the job is accepted anyway.
+        response. During a store outage, the record is queued instead, because the job is accepted anyway. `key` is
+        as in `Accept`.
 
         Returns:
             The record if the job is cancelled or being cancelled, and otherwise None.
         """
         service = get_topic_service(topic)
-        acceptance = build_acceptance(request, topic)
+        acceptance = build_acceptance(request, topic, key)
         try:
             replies = await self._acceptances.submit((service, request.caller), (request.id, acceptance))
         except Exception:  # noqa: BLE001 - no error may fail an accepted job; the flush reports an unexpected one
@@ -178,7 +179,7 @@ def get_due_ms(request: Request) -> int:
     return request.durable_options.accepted_ms + delay_ms if delay_ms else 0
 
 
-def build_acceptance(request: Request, topic: str) -> Accept:
+def build_acceptance(request: Request, topic: str, key: str = "") -> Accept:
     """Return the caller's update for a job that it has sent to `topic`."""
     lineage = request.durable_options.lineage
     return Accept(
@@ -187,6 +188,8 @@ def build_acceptance(request: Request, topic: str) -> Accept:
         submission=request.durable_options.submission,
         path=get_job_path(request.target),
         major=get_topic_major(topic),
+        key=key,
+        unique=request.durable_options.unique,
         is_unversioned=request.unversioned,
         due_ms=get_due_ms(request),
         root="" if lineage is None else lineage.root,
@@ -211,12 +214,14 @@ def build_deferral(request: Request, queue: str, limit: str) -> Defer:
     )
 
 
-def build_check(request: Request, holder: str = "") -> Check:
+def build_check(request: Request, holder: str = "", key: str = "") -> Check:
     """Return the command that asks whether the process `holder` could start a job with this message."""
     return Check(
         created_ms=request.durable_options.accepted_ms,
         submission=request.durable_options.submission,
         replays=request.replays,
+        key=key,
+        unique=request.durable_options.unique,
         holder=holder,
         attempt=request.attempt,
     )

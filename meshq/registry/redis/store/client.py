@@ -45,6 +45,7 @@ from meshq.core.delivery.idempotency import (
 )
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.formats import StoredFormat
+from meshq.core.jobs.keys import KeySuccess
 from meshq.core.jobs.limits import Allowance, AllowanceAction, Refusal
 from meshq.core.jobs.record import (
     JobChanges,
@@ -143,6 +144,11 @@ class RedisStore:
                 return await self._read_response(key, status=details[0], response_id=details[1].decode())
             case KeyState.RUNNING:
                 return KeyLookup(KeyState.RUNNING, expires_at_ms=details[0])
+            case KeyState.CLAIMED:
+                expires_at_ms, claimant, digest = details
+                return KeyLookup(
+                    KeyState.CLAIMED, expires_at_ms=expires_at_ms, owner=claimant.decode(), digest=digest.decode()
+                )
             case KeyState.NEW:
                 return KeyLookup(KeyState.NEW, retry_state=details[0].decode())
             case other_state:
@@ -181,6 +187,8 @@ class RedisStore:
             return False
 
     async def _read_response(self, key: IdempotencyKey, status: int, response_id: str) -> KeyLookup:
+        if not response_id:
+            return KeyLookup(KeyState.NOT_STORED, status=status)
         keys = [self._response_key(key, response_id)]
         (response,) = await self._batcher.call("get_response", QUOTA_HASH_TAG, keys, (LARGE_RESPONSE_BYTES,))
         if response is True:  # it is too large for a shared round trip
@@ -207,8 +215,8 @@ class RedisStore:
     def _origin_keys(self, origin: str) -> list[str]:
         return [f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:origin:{origin}:{kind}" for kind in ("pins", "succeeded")]
 
-    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
-        args = (key.digest, key.is_scoped_by_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
+    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "", expires_at_ms: int = 0) -> None:
+        args = (key.digest, key.is_scoped_by_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS), expires_at_ms)
         await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
 
     async def update_jobs(
@@ -239,6 +247,9 @@ class RedisStore:
 
     async def get_result(self, service: str, caller: str, job_id: str) -> tuple[JobRecord | None, bytes | None]:
         return await self.jobs.get_result(service, caller, job_id)
+
+    async def get_key_success(self, caller: str, key: IdempotencyKey) -> KeySuccess | None:
+        return await self.jobs.get_key_success(key.service, caller, key.name)
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         return await self.jobs.get(service, caller, job_id)

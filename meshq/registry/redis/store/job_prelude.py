@@ -1,6 +1,7 @@
 """Generates the Lua definitions that follow from `JobRecord` and from the constants of the job rules."""
 
 import json
+import re
 
 from msgspec.structs import astuple
 
@@ -33,13 +34,14 @@ from meshq.core.jobs.updates import (
     UNREADABLE_RECHECK_SECONDS,
 )
 
-_COMMAND_PARTS = ("start", "result", "accept", "replace", "acquire", "report", "cancel", "defer", "miss")
+_START_PARTS = ("key", "unique_order", "start")
+_COMMAND_PARTS = ("result", "accept", "replace", "acquire", "report", "cancel", "defer", "miss")
 JOB_SCRIPT_PARTS = {
-    "update_jobs": ("decode", "record", *_COMMAND_PARTS, "history", "postponed", "unreadable"),
+    "update_jobs": ("decode", "record", *_START_PARTS, *_COMMAND_PARTS, "history", "postponed", "unreadable"),
     "trim_jobs": ("decode", "record", "history"),
     "scan_jobs": ("decode",),
 }
-"""The scripts that get `build_job_prelude`, each with the files of lua/store/job/ that follow it."""
+"""The scripts that `build_job_script` completes, each with the files of lua/store/job/ that precede it."""
 RESULT_SUFFIX = ":result"
 """Turns the key of a job's record into that of its result."""
 MAX_CHANGE_ENTRIES = 256
@@ -50,6 +52,8 @@ RECORD_HEADER = 0xDC
 _ARRAY_HEADER_BYTES = 3
 MIN_RECORD_FIELDS = 42
 """The number of fields with which version 1 of the record was first released."""
+_LUA_TOKEN_REGEX = re.compile(r"--.*|'(?:\\.|[^'\\])*'|\b[A-Z][A-Z_]+\b")
+"""Matches a comment, a string or an upper-case name."""
 
 
 def build_limit_prelude() -> str:
@@ -65,8 +69,10 @@ def build_limit_prelude() -> str:
     return "".join(f"local {name} = {value}\n" for name, value in constants.items())
 
 
-def build_job_prelude() -> str:
-    """Return the Lua that precedes each script in `JOB_SCRIPT_PARTS`.
+def build_job_script(source: str) -> str:
+    """Return a script in `JOB_SCRIPT_PARTS`, given its source with all its parts.
+
+    Constants are replaced by their values, because a Lua function can have only 200 local variables.
 
     A record is an array, and each field's upper-case name is its index. `new_record()` returns the default record.
     `read_summary(value)` decodes only `_SUMMARY_FIELDS`, which takes half as long as building a table.
@@ -98,13 +104,11 @@ def build_job_prelude() -> str:
         "UNREADABLE_RECHECK_MS": UNREADABLE_RECHECK_SECONDS * 1000,
         "UNREADABLE_RECORD": json.dumps(UNREADABLE_RECORD),
     }
-    definitions = "\n".join(f"local {name} = {value}" for name, value in constants.items())
     finished_states = ", ".join(f"{state} = true" for state in sorted(FINISHED_STATES))
     states = ", ".join(f"{state} = true" for state in JobState)
     defaults = ", ".join(json.dumps(value) for value in astuple(JobRecord()))
     decoded_count = 1 + max(fields.index(name) for name in _SUMMARY_FIELDS)
-    return f"""
-{definitions}
+    prelude = f"""
 local IS_FINISHED = {{{finished_states}}}
 local IS_STATE = {{{states}}}
 local function new_record()
@@ -115,3 +119,5 @@ local function read_summary(value)
   return {", ".join(_SUMMARY_FIELDS)}
 end
 """
+    values = {name: f"({value})" for name, value in constants.items()}
+    return prelude + _LUA_TOKEN_REGEX.sub(lambda token: values.get(token[0], token[0]), source)

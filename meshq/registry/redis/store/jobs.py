@@ -8,6 +8,8 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     job:{<service>/<caller>}:<id>:successor the job that replaces it once its record is readable (job/postponed.lua)
     job:{<service>/<caller>}:cancelled:<id> a parent whose children are cancelled once readable (job/postponed.lua)
     job:{<service>/<caller>}:unique:<hash>  the latest job with a unique key (job/replace.lua)
+    job:{<service>/<caller>}:unique:<hash>:started  the latest of them that has started (job/unique_order.lua)
+    job:{<service>/<caller>}:key:<name>     the latest job that has succeeded with an idempotency key (job/key.lua)
     job:{<service>/<caller>}:statuses       the number of evicted jobs that were kept without a result (job/history.lua)
     jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
@@ -39,6 +41,7 @@ from msgspec.structs import replace
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, RetentionLimits, job_history_share
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.ids import is_job_between
+from meshq.core.jobs.keys import KeySuccess, parse_key_success
 from meshq.core.jobs.record import (
     CURSOR_TIME_DIGITS,
     FINISHED_STATES,
@@ -299,6 +302,11 @@ class RedisJobHistory:
         encoded_record, result = values
         record = None if encoded_record is False else decode_job_record(encoded_record)
         return record, result or None
+
+    async def get_key_success(self, service: str, caller: str, key_name: str) -> KeySuccess | None:
+        history = f"{service}/{caller}"
+        (value,) = await self._batcher.call("get", history, [f"{self._record_prefix(history)}key:{key_name}"])
+        return parse_key_success(value) if value else None
 
     def get_changes_key(self, service: str, caller: str, *, outcomes_only: bool) -> str:
         return self._history_key(f"{service}/{caller}", "outcomes" if outcomes_only else "changes")

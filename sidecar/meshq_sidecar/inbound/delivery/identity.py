@@ -3,6 +3,7 @@
 from functools import lru_cache
 from typing import NamedTuple
 
+from meshq.core.delivery.idempotency import get_sender_scope
 from meshq.core.names import OPERATOR_NAME, Version
 from meshq.core.protocol.topology import parse_reply_service, requires_authentication
 
@@ -32,12 +33,7 @@ class SenderIdentity(NamedTuple):
 
     @property
     def idempotency_scope(self) -> str:
-        """The namespace of the sender's idempotency keys.
-
-        Unauthenticated senders have a separate namespace, so that a caller cannot read another service's stored
-        responses by claiming that service's name.
-        """
-        return self.name if self.verified else f"?{self.name}"
+        return get_sender_scope(self.name, is_verified=self.verified)
 
     @property
     def verified_name(self) -> str:

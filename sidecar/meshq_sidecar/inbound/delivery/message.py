@@ -12,6 +12,7 @@ from meshq.core.delivery.decisions import CallDecision, Completion, DurableDecis
 from meshq.core.http.messages import HttpResponse, RequestFailure
 from meshq.core.http.streams import BodyStream
 from meshq.core.jobs.child_waits import ChildWaits
+from meshq.core.jobs.keys import KeySuccess
 from meshq.core.jobs.results import Result, StoredResult
 from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.message import Arrival, Request
@@ -104,6 +105,8 @@ class Attempt(Struct):
     """The result of a job that the app has completed, once a layer has needed it."""
     stored: StoredResult | None = None
     """The form in which that result has room."""
+    earlier_success: KeySuccess | None = None
+    """How and when the job has succeeded, if only its idempotency key still shows that."""
 
     @property
     def app_decision(self) -> DurableDecision | CallDecision | None:

@@ -8,6 +8,9 @@ The first message acquires a lease on the key in the store (Redis) and runs. The
 `release` is called. Later messages poll the store until a response is stored, the key is released, or the lease is no
 longer renewed. In the last two cases they acquire the key themselves.
 
+A job with a record only claims its key, and stores no response (`meshq.core.jobs.keys`). Other messages with that key
+wait while its record shows it running, and then get its result.
+
 A completed key may have no usable response: it is missing, or it belongs to other credentials. That is an error if
 the app chose the key. If the SDK generated the key, the request runs again instead. The completed record must stay
 unchanged, so the new run acquires a key that is derived from the first. An earlier retry may have completed the derived
@@ -21,7 +24,7 @@ again.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
@@ -37,14 +40,15 @@ from meshq.core.delivery.idempotency import (
     decode_stored_response,
     derive_retry_key,
     encode_stored_response,
+    get_scope_sender,
     may_repeat_without_response,
 )
 from meshq.core.delivery.principal import hash_credentials
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse, RequestFailure
-from meshq.core.jobs.result_room import MAX_SMALL_RESULT_BYTES
-from meshq.core.jobs.updates import MAX_OUTAGE_SECONDS
-from meshq.core.protocol.message import Request
+from meshq.core.jobs.keys import CLAIM_PREFIX, CLAIM_TTL_SECONDS
+from meshq.core.jobs.updates import JOB_LEASE_MS, MAX_OUTAGE_SECONDS
+from meshq.core.protocol.message import Request, Response
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import (
     Clock,
@@ -56,6 +60,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future, run_with_timeout
+from meshq_sidecar.inbound.idempotency.job_keys import JobKeys
 
 logger = logging.getLogger(__name__)
 
@@ -89,12 +94,17 @@ class LeaseToken(NamedTuple):
     key: IdempotencyKey
     credentials_hash: str
     owner: str
-    """The name under which this one delivery holds the lease."""
+    """The name under which this one delivery holds the lease, or under which all messages of a job claim the key."""
+    caller: str
     message_id: str
     attempt: int
     is_durable: bool
     is_long_job: bool = False
     """Whether the message's configured timeout exceeds `LONG_JOB_SECONDS`."""
+
+    @property
+    def is_claim(self) -> bool:
+        return self.owner.startswith(CLAIM_PREFIX)
 
 
 class KeyWrite(Struct, frozen=True, kw_only=True):
@@ -128,6 +138,12 @@ class StoredResponse(NamedTuple):
     response: HttpResponse
     served_by: str
 
+    @classmethod
+    def from_message(cls, message: Response) -> StoredResponse:
+        return cls(
+            HttpResponse(message.status, message.headers, message.body, trailers=message.trailers), message.served_by
+        )
+
 
 AcquireResult = LeaseAcquired | StoredResponse | Problem
 """Result of trying to acquire an idempotency key: the lease, the key's stored response, or an error."""
@@ -148,6 +164,7 @@ class IdempotencyGuard:
     def __init__(self, store: Store, clock: Clock, metrics: Metrics, served_by: str, lease_seconds: float) -> None:
         self._store = store
         self._clock = clock
+        self.job_keys = JobKeys(store, clock)
         self._metrics = metrics
         self._served_by = served_by
         self._lease_seconds = lease_seconds
@@ -177,7 +194,8 @@ class IdempotencyGuard:
         subscriber: str = "",
         is_long_job: bool = False,
         on_wait: Callable[[], None] = noop,
-        has_succeeded: Callable[[], Awaitable[bool]] | None = None,
+        *,
+        has_record: bool = False,
     ) -> AcquireResult:
         """Acquire the request's idempotency key. For a request-reply call, this takes at most one lease period.
 
@@ -189,7 +207,7 @@ class IdempotencyGuard:
             is_long_job: Whether to give up, with `unavailable`, once the key's current owner is known to be alive.
                 Otherwise the message would occupy the prefetch for as long as that job runs.
             on_wait: Called before each wait for another message that has the key.
-            has_succeeded: Returns whether a job must not run again, even if its key has no response.
+            has_record: Whether the request is a job with a record. It then gets a claim, which `end_claim` ends.
 
         Raises:
             StoreUnavailableError: The store is unavailable or full.
@@ -198,7 +216,8 @@ class IdempotencyGuard:
         token = LeaseToken(
             key=key,
             credentials_hash=hash_credentials(request.headers),
-            owner=next(self._owner_name_generator),
+            owner=CLAIM_PREFIX + request.id if has_record else next(self._owner_name_generator),
+            caller=get_scope_sender(caller),
             message_id=request.id,
             attempt=request.attempt,
             is_durable=request.is_durable,
@@ -207,19 +226,18 @@ class IdempotencyGuard:
         reprocess_reason = ""
         try:
             result = self._to_acquire_result(await self._wait_for_key(token, on_wait), token)
+            may_repeat = may_repeat_without_response(request)
+            # A job that will not run again looks for the result later, beginning with its own record.
+            if _lacks_response(result) and not request.event and (may_repeat or not has_record):
+                result = await self._find_job_result(token) or result
             # Follow the chain of derived keys, past each one that was completed without a usable response.
-            while (
-                may_repeat_without_response(request)
-                and isinstance(result, Problem)
-                and result.code is Code.RESPONSE_NOT_STORED
-            ):
-                if has_succeeded is not None and await has_succeeded():
-                    break
+            while may_repeat and isinstance(result, Problem) and _lacks_response(result):
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
                 result = self._to_acquire_result(await self._wait_for_key(token, on_wait), token)
         except asyncio.CancelledError, StoreUnavailableError:
-            self._track_unconfirmed_lease(token)
+            if not token.is_claim:
+                self._track_unconfirmed_lease(token)
             raise
         except Exception:  # no error may leave a message waiting forever
             logger.exception("idempotency key lookup failed for message %s", token.message_id)
@@ -233,8 +251,9 @@ class IdempotencyGuard:
                     token.message_id,
                     reprocess_reason,
                 )
-            self._keep_renewing(token)
-        elif isinstance(result, StoredResponse) or result.code is Code.RESPONSE_NOT_STORED:
+            if not token.is_claim:
+                self._keep_renewing(token)
+        elif not has_record and (isinstance(result, StoredResponse) or _lacks_response(result)):
             self._metrics.count("deduplicated")
             if isinstance(result, Problem) and request.key_generated and not request.is_durable:
                 return not_stored_problem(
@@ -242,13 +261,13 @@ class IdempotencyGuard:
                 )
         return result
 
+    async def _find_job_result(self, token: LeaseToken) -> StoredResponse | None:
+        success = await self._store.get_key_success(token.caller, token.key)
+        result = await self.job_keys.read_shared_result(token.key, token.caller, success, token.credentials_hash)
+        return None if result is None else StoredResponse.from_message(result)
+
     def complete(
-        self,
-        token: LeaseToken,
-        outcome: HttpResponse | RequestFailure,
-        delivery: Delivery,
-        *,
-        keeps_response: bool = True,
+        self, token: LeaseToken, outcome: HttpResponse | RequestFailure, delivery: Delivery
     ) -> asyncio.Future[None]:
         """Record the outcome of a processed message.
 
@@ -258,7 +277,6 @@ class IdempotencyGuard:
             token: The message's lease.
             outcome: The app's response, or the transport failure.
             delivery: Kept until the response is stored, which therefore counts against MESHQ_MAX_MEMORY.
-            keeps_response: False to store only the status.
 
         Returns:
             A future for the first write attempt. If the store is unavailable, the write is retried in the background.
@@ -267,20 +285,22 @@ class IdempotencyGuard:
         if status is None or not completes_key(status, durable=token.is_durable):
             return self.release(token, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
         encoded_response = b""
-        if keeps_response and isinstance(outcome, HttpResponse) and outcome.stream is None:
+        if isinstance(outcome, HttpResponse) and outcome.stream is None:
             encoded_response = encode_stored_response(
                 token.credentials_hash, token.message_id, outcome, self._served_by, token.attempt
             )
-        key = token.key
-        if token.is_durable and len(encoded_response) > MAX_SMALL_RESULT_BYTES:
-            key = key._replace(origin="")  # a pin would charge the quota for a second copy of the job's result
-        write = KeyWrite(key=key, owner=token.owner, status=status, response=encoded_response)
+        write = KeyWrite(key=token.key, owner=token.owner, status=status, response=encoded_response)
         return self._finish_lease(token, write, delivery)
 
     def release(self, token: LeaseToken, retry_state: str = "") -> asyncio.Future[None]:
         """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
         write = KeyWrite(key=token.key, owner=token.owner, retry_state=retry_state)
         return self._finish_lease(token, write, delivery=None)
+
+    def end_claim(self, key: IdempotencyKey, job_id: str, status: int | None = None, retry_state: str = "") -> None:
+        """Complete the key of a finished job with its status, or release it without one, in the background."""
+        write = KeyWrite(key=key, owner=CLAIM_PREFIX + job_id, status=status, retry_state=retry_state)
+        self._start_write(write, job_id, delivery=None)
 
     async def _wait_for_key(self, token: LeaseToken, on_wait: Callable[[], None]) -> KeyLookup:
         """Poll the store until the key is acquired for `token`, or another message has completed it.
@@ -289,33 +309,44 @@ class IdempotencyGuard:
         `STALE_LEASE_SECONDS`, the poll replaces that lease.
 
         Returns:
-            The key's state. It is RUNNING if the message has given up (see `_should_give_up`).
+            The key's state. It is RUNNING or CLAIMED if the message has given up (see `_should_give_up`).
 
         Raises:
             StoreUnavailableError: The store is unavailable or full.
         """
-        call_deadline = self._clock.monotonic() + self._lease_seconds
+        started_at = self._clock.monotonic()
+        lease_seconds = CLAIM_TTL_SECONDS if token.is_claim else self._lease_seconds
         backoff_seconds = MIN_BACKOFF_SECONDS
         previous: KeyLookup | None = None
         while True:
-            lookup = await self._store.acquire_key(token.key, token.owner, self._lease_seconds, STALE_LEASE_SECONDS)
-            is_renewed = previous is not None and previous.expires_at_ms != lookup.expires_at_ms
-            if lookup.state is not KeyState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
+            lookup = await self._store.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
+            if lookup.state is KeyState.CLAIMED:
+                if await self.job_keys.try_end_abandoned_claim(token.key, token.caller, lookup):
+                    continue
+                if lookup.digest != token.key.digest:
+                    return KeyLookup(KeyState.REUSED)
+            elif lookup.state is not KeyState.RUNNING:
+                return lookup
+            if self._should_give_up(token, self._clock.monotonic() - started_at, lookup, previous):
                 return lookup
             previous = lookup
             on_wait()
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 
-    def _should_give_up(self, token: LeaseToken, call_deadline: float, is_renewed: bool) -> bool:
+    def _should_give_up(
+        self, token: LeaseToken, waited_seconds: float, lookup: KeyLookup, previous: KeyLookup | None
+    ) -> bool:
         """Return whether a message stops waiting for a key that another message still holds.
 
-        A long job stops once a renewal shows that the key's owner is alive. A request-reply call stops at
-        `call_deadline` (monotonic seconds). Any other job or event keeps waiting.
+        A request-reply call waits for one lease period. A long job stops once the key's owner is known to be alive. Any
+        job stops waiting for a claim, because the message of the job that has made it may be behind this one.
         """
-        if token.is_long_job and is_renewed:
-            return True
-        return not token.is_durable and self._clock.monotonic() >= call_deadline
+        if not token.is_durable:
+            return waited_seconds >= self._lease_seconds
+        if lookup.state is KeyState.CLAIMED:
+            return token.is_long_job or waited_seconds >= JOB_LEASE_MS / 1000
+        return token.is_long_job and previous is not None and previous.expires_at_ms != lookup.expires_at_ms
 
     def _to_acquire_result(self, lookup: KeyLookup, token: LeaseToken) -> AcquireResult:
         match lookup.state:
@@ -323,9 +354,9 @@ class IdempotencyGuard:
                 return LeaseAcquired(token, lookup.retry_state)
             case KeyState.REUSED:
                 return KEY_REUSED_PROBLEM
-            case KeyState.RUNNING if token.is_long_job:
+            case KeyState.RUNNING | KeyState.CLAIMED if token.is_durable:
                 return unavailable_problem("another message with this idempotency key is still in progress")
-            case KeyState.RUNNING:
+            case KeyState.RUNNING | KeyState.CLAIMED:
                 return unavailable_problem(
                     "another message with this idempotency key has been in progress "
                     f"for more than {self._lease_seconds:g} s"
@@ -351,13 +382,7 @@ class IdempotencyGuard:
                 "this idempotency key was processed, "
                 "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
-        response = HttpResponse(
-            original_response.status,
-            original_response.headers,
-            original_response.body,
-            trailers=original_response.trailers,
-        )
-        return StoredResponse(response, original_response.served_by)
+        return StoredResponse.from_message(original_response)
 
     def _keep_renewing(self, token: LeaseToken) -> None:
         self._active_leases.add(token)
@@ -411,9 +436,12 @@ class IdempotencyGuard:
 
     def _finish_lease(self, token: LeaseToken, write: KeyWrite, delivery: Delivery | None) -> asyncio.Future[None]:
         self._active_leases.discard(token)
+        return self._start_write(write, token.message_id, delivery)
+
+    def _start_write(self, write: KeyWrite, message_id: str, delivery: Delivery | None) -> asyncio.Future[None]:
         first_write_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write_tasks.start(
-            self._write_with_retries(write, first_write_future, delivery), f"store the outcome of {token.message_id}"
+            self._write_with_retries(write, first_write_future, delivery), f"store the outcome of {message_id}"
         )
         return first_write_future
 
@@ -445,6 +473,10 @@ class IdempotencyGuard:
         except Exception:  # a retry would fail too
             logger.exception("failed to store the outcome for an idempotency key")
         return True
+
+
+def _lacks_response(result: AcquireResult) -> bool:
+    return isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED
 
 
 def not_stored_problem(detail: str) -> Problem:

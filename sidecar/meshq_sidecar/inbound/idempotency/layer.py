@@ -1,13 +1,13 @@
 """Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency.guard`).
 
 The first message acquires the key in Redis, runs, and stores its response. A duplicate completes with that response.
+A job with a record only claims the key, and `jobs.duplicates` has the rest of its rules.
 
 This is the layer for jobs and events. A layer is middleware: it passes a `Message` toward the app by calling `inner`,
 and returns the resulting `Attempt`.
 """
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -16,7 +16,6 @@ from meshq.core.delivery.decisions import Completion, reject_redirect
 from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.delivery.timeouts import LONG_JOB_SECONDS
 from meshq.core.errors import Problem, ProblemError
-from meshq.core.jobs.timeline import has_ever_succeeded
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
@@ -65,7 +64,7 @@ async def _run_with_key(
         source.subscriber,
         is_long_job,
         on_wait=make_way,
-        has_succeeded=partial(_has_succeeded, context, message) if source.holds_jobs else None,
+        has_record=source.holds_jobs and bool(message.reply_to),
     )
     if isinstance(result, Problem):
         raise ProblemError(result)
@@ -75,24 +74,20 @@ async def _run_with_key(
         context.admission.memory.reserve_response(message.handle.delivery, result.response)
         return Attempt(request, Completion(result.response), served_by=result.served_by)
     # The app has returned this state from a failed attempt with the key, which may have preceded a fresh replay.
-    if result.retry_state and not (request.durable_options.fresh_replay_ms and request.replays):
+    has_own_state = result.token.is_claim and request.retry_state  # a claim has only that of the job's previous failure
+    if result.retry_state and not has_own_state and not (request.durable_options.fresh_replay_ms and request.replays):
         message = replace(message, request=replace(request, retry_state=result.retry_state))
+    if slot.is_granted:
+        message = replace(message, slot=slot)
+    if result.token.is_claim:
+        return await inner(message)
     try:
-        attempt = await inner(replace(message, slot=slot) if slot.is_granted else message)
+        attempt = await inner(message)
     except BaseException:
         guard.release(result.token)
         raise
     if attempt.outcome is None or attempt.outcome.status is None:  # the app was not called, or has not responded
         guard.release(result.token)
     else:  # store the response before the sender gets it, so that a resubmission finds it
-        keeps_response = not request.durable_options.ignores_response
-        await guard.complete(result.token, attempt.outcome, message.handle.delivery, keeps_response=keeps_response)
+        await guard.complete(result.token, attempt.outcome, message.handle.delivery)
     return attempt
-
-
-async def _has_succeeded(context: InboundContext, message: Message) -> bool:
-    """Return whether a job whose key has no stored response needs no further run. Its own result may still exist."""
-    if message.request.durable_options.ignores_response:
-        return True
-    record = await context.store.get_job(context.identity.service, message.sender.name, message.request.id)
-    return record is not None and has_ever_succeeded(record)

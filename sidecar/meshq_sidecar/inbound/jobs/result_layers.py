@@ -12,7 +12,6 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import (
-    DEFERRAL_SECONDS,
     Completion,
     DropRequest,
     Forward,
@@ -21,7 +20,7 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse
-from meshq.core.jobs.record import DISCARDED, JobState
+from meshq.core.jobs.record import DISCARDED
 from meshq.core.jobs.result_room import (
     RESULT_OVERHEAD_BYTES,
     WAITS_TO_FINISH,
@@ -30,8 +29,6 @@ from meshq.core.jobs.result_room import (
     classify_result,
 )
 from meshq.core.jobs.results import StoredResult, decode_result, get_contentless_form
-from meshq.core.jobs.timeline import has_ever_succeeded
-from meshq.core.jobs.updates import Keep
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
@@ -39,7 +36,7 @@ from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.jobs.results import ResultPlacer, get_result_ttl_ms
+from meshq_sidecar.inbound.jobs.results import ResultPlacer
 from meshq_sidecar.inbound.jobs.shortages import Shortage, Shortages, get_line_ticket
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
@@ -78,7 +75,7 @@ class JobResults:
     async def _try_turn_away(self, message: Message) -> Attempt | None:
         """Turn a job away that is cancelled or a copy, so that it claims no room."""
         attempt = await self._jobs.try_turn_away(message)
-        if attempt is not None and isinstance(attempt.decision, DropRequest):
+        if attempt is not None and isinstance(attempt.decision, DropRequest | Completion):
             await self.shortages.leave_line(message)
         return attempt
 
@@ -92,15 +89,15 @@ class JobResults:
         """
         try:
             attempt = await (resume if message.request.waiting_result else inner)(message)
-            if not (message.reply_to and isinstance(attempt.decision, Completion)):
+            if not (message.reply_to and isinstance(attempt.decision, Completion) and attempt.stored is None):
                 return attempt
             response = attempt.decision.response
             options = message.request.durable_options
-            is_duplicate = attempt.outcome is None and not message.request.waiting_result
-            if is_duplicate and await self._try_extend_charged_result(message):
-                attempt.stored = StoredResult()
-            elif isinstance(response, Problem) and not options.ignores_response:
-                attempt = await self._decide_without_response(message, attempt, response)
+            if isinstance(response, Problem) and not options.ignores_response:
+                reason = (
+                    dead_letters.RESULT_TOO_LARGE if response.code is Code.TOO_LARGE else dead_letters.RESULT_REFUSED
+                )
+                attempt.decision = SendToDeadLetters(reason, response.detail)
             elif options.discards_result:
                 attempt.stored = StoredResult(form=DISCARDED)
                 if isinstance(response, Problem):  # for a caller that has set `wait`
@@ -126,18 +123,6 @@ class JobResults:
             return Attempt(request, SendToDeadLetters(dead_letters.UNDECODABLE, "the job's result is no response"))
         completion = Completion(HttpResponse(result.status, result.headers, result.body))
         return Attempt(request, completion, result=result)
-
-    async def _try_extend_charged_result(self, message: Message) -> bool:
-        """Return whether the job has succeeded before, and still has a result that must not be charged a second time."""
-        context = self._context
-        job_id = message.request.id
-        keep = Keep(result_ttl_ms=get_result_ttl_ms(context, message.request))
-        try:
-            replies = await context.store.update_jobs(context.identity.service, message.sender.name, {job_id: keep})
-        except StoreUnavailableError:
-            return False
-        record = replies[job_id].record if replies else None
-        return record is not None and record.state == JobState.SUCCEEDED
 
     async def _place(self, message: Message, attempt: Attempt) -> None:
         result = self._context.settlement.make_result(attempt)
@@ -176,22 +161,3 @@ class JobResults:
         """Return the quota that a result needs. With an object store, no result depends on the quota."""
         needs_quota = classify_result(size) is ResultClass.LARGE and not self._has_object_store
         return size + RESULT_OVERHEAD_BYTES if needs_quota else 0
-
-    async def _decide_without_response(self, message: Message, attempt: Attempt, problem: Problem) -> Attempt:
-        """Fail a job that the app has completed, now or under the same idempotency key, but whose response is gone."""
-        if problem.code is not Code.RESPONSE_NOT_STORED:
-            reason = dead_letters.RESULT_TOO_LARGE if problem.code is Code.TOO_LARGE else dead_letters.RESULT_REFUSED
-            attempt.decision = SendToDeadLetters(reason, problem.detail)
-            return attempt
-        retry = Attempt(message.request, RetryAfterDelay(message.request, DEFERRAL_SECONDS))
-        try:
-            record = await self._jobs.read_record(message)
-        except StoreUnavailableError:
-            return retry
-        if record is not None and record.limit == WAITS_TO_FINISH and record.is_limited:
-            return retry  # the original's result is waiting for room
-        if record is not None and has_ever_succeeded(record):
-            attempt.stored = StoredResult()  # it keeps its result, unless that has expired
-        else:
-            attempt.decision = SendToDeadLetters(dead_letters.RESPONSE_NOT_STORED, problem.detail)
-        return attempt

@@ -34,6 +34,9 @@ from meshq.core.delivery.decisions import (
     excuse_failures,
     is_poison_candidate,
 )
+from meshq.core.delivery.idempotency import IdempotencyKey, build_key, should_deduplicate
+from meshq.core.delivery.principal import hash_credentials
+from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse, RequestFailure
 from meshq.core.jobs.record import (
     CANCELLED_BY_CALLER,
@@ -93,6 +96,9 @@ _INTERRUPTED_DETAIL = (
     f"its instance was stopped during {MAX_INTERRUPTIONS} attempts: check whether the job causes its pod's eviction, or "
     "give the pod a longer grace period"
 )
+_SUCCEEDED_PROBLEM = Problem(
+    Code.RESPONSE_NOT_STORED, "a job with this idempotency key has succeeded, but its result is no longer stored"
+)
 _NO_LEASE = 0
 """The `lease_until_ms` with which a report gives up the record's lease."""
 _NO_STATUS = 0
@@ -130,6 +136,7 @@ class TrackedJob:
     """A job whose message is in this instance."""
 
     message: Message
+    key: IdempotencyKey | None = None
     task: asyncio.Task[object] | None = None
     """The message's task, while `watch` can handle its interruption."""
     lease_report: Report | None = None
@@ -140,6 +147,7 @@ class TrackedJob:
     """The report that `record_outcome` writes with the result."""
     attempt: _RunningAttempt | None = None
     cancelled_by: str = ""
+    replaced_by: str = ""
     failure: SendToDeadLetters | None = None
     """Why this sidecar has aborted the running attempt for good."""
     is_interrupted: bool = False
@@ -147,6 +155,10 @@ class TrackedJob:
     children: set[ChildKey] | None = None
     """The children that the job has sent from this instance."""
     cancel_children_task: asyncio.Task[None] | None = None
+
+    @property
+    def key_name(self) -> str:
+        return "" if self.key is None else self.key.name
 
 
 @dataclass(slots=True, eq=False)
@@ -198,6 +210,8 @@ class JobTracker:
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
         job = TrackedJob(message)
+        if should_deduplicate(message.request):
+            job.key = build_key(message.request, message.sender.idempotency_scope, message.source.topic)
         self._jobs[message.handle] = job
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
@@ -208,6 +222,11 @@ class JobTracker:
             if job.lease_report is not None:
                 released = replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE)
                 self._release_lease(job, replace(released, is_interrupted=self._is_being_drained(job)))
+
+    def get_key(self, message: Message) -> IdempotencyKey | None:
+        """Return the idempotency key of a job that has one, and has a record."""
+        job = self._jobs.get(message.handle)
+        return None if job is None else job.key
 
     def _is_being_drained(self, job: TrackedJob) -> bool:
         """Return whether a drain is waiting for the job's attempt, and interrupts it if it takes too long."""
@@ -284,6 +303,8 @@ class JobTracker:
         if has_failed_too:
             return
         refusal = self._react(job, attempt.request, reply)
+        if isinstance(refusal, Completion):  # a duplicate with a record of its own can fail
+            refusal = DropRequest() if reply.decision is StartDecision.FINISHED else None
         continues_as_replay = record is not None and not record.is_finished and record.replays > message.request.replays
         if refusal is not None:
             attempt.decision = refusal
@@ -406,7 +427,8 @@ class JobTracker:
 
     async def _check(self, message: Message, request: Request) -> JobReply:
         """Ask whether the message could start its job. Raises `StoreUnavailableError`."""
-        reply = await self._write(message, build_check(request, self._holder_id))
+        job = self._jobs.get(message.handle)
+        reply = await self._write(message, build_check(request, self._holder_id, "" if job is None else job.key_name))
         assert reply is not None
         return reply
 
@@ -536,11 +558,15 @@ class JobTracker:
         record = reply.record or JobRecord()  # the caller can write a record that only the store can decode
         if decision is StartDecision.START:
             return RetryAfterDelay(request, delay_seconds=1) if self._may_have_unreported_holder(job, record) else None
-        if decision is StartDecision.CANCELLED:
+        if decision in (StartDecision.CANCELLED, StartDecision.REPLACED):
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
+            job.replaced_by = record.replaced_by
             if (record.has_children or job.children) and job.cancel_children_task is None:
                 job.cancel_children_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
             return CancelRequest()
+        has_succeeded = decision is StartDecision.FINISHED and record.state == JobState.SUCCEEDED
+        if decision is StartDecision.DUPLICATE or (has_succeeded and job.key and not request.waiting_result):
+            return Completion(_SUCCEEDED_PROBLEM)  # `duplicates` looks for the result
         if decision is StartDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
@@ -583,6 +609,8 @@ class JobTracker:
             submission=request.durable_options.submission,
             replays=request.replays,
             major=get_topic_major(job.message.source.topic),
+            key=job.key_name,
+            unique=request.durable_options.unique,
             instance=self._instance,
             version=self._version,
             holder=self._holder_id,
@@ -614,13 +642,19 @@ class JobTracker:
             case Completion(response):
                 status = response.status if isinstance(response, HttpResponse) else status or _NO_STATUS
                 succeeded = replace(finished, state=JobState.SUCCEEDED, status=status, cause="")
+                if earlier := attempt.earlier_success:
+                    succeeded = replace(succeeded, status=earlier.status, finished_ms=earlier.finished_ms)
+                elif job.key and (attempt.outcome is not None or attempt.request.waiting_result):
+                    succeeded = replace(succeeded, credentials_hash=hash_credentials(attempt.request.headers))
                 job.final_report = _with_result(succeeded, attempt.stored or StoredResult())
             case SendToDeadLetters(reason) as failure:
                 cause = _describe_cause(attempt.outcome)
                 error = describe_job_error(failure)
                 job.final_report = replace(finished, state=JobState.FAILED, reason=reason, cause=cause, error=error)
             case CancelRequest():  # the record keeps the time at which the cancellation took effect
-                job.final_report = replace(finished, state=JobState.CANCELLED, finished_ms=None)
+                job.final_report = replace(
+                    finished, state=JobState.CANCELLED, finished_ms=None, replaced_by=job.replaced_by
+                )
             case RetryAfterDelay() | Forward() as move if job.lease_report is None and move.delay_seconds:
                 self.reset_misses(job.message)  # the record does not show this delay
             case _ if job.lease_report is None:

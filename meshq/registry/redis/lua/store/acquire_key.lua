@@ -5,6 +5,7 @@
 -- Returns one of:
 --   {'new', retry state}       the caller now holds the lease
 --   {'running', lease expiry}  another owner holds it
+--   {'claimed', expiry, owner, digest}  another job has claimed the key (core/jobs/keys.py)
 --   {'done', status, ID}       the request has completed; the ID of its response is '' if that was not stored
 --   {'reused'}                 the key was used for a request with a different digest
 --   {'unreadable', value}      the key has a value that this release cannot read
@@ -47,6 +48,8 @@ return for_each_item(3, 6, function(key_offset, arg_offset)
   if entry then
     if entry.unreadable then
       return {'unreadable', entry.unreadable}
+    elseif entry.owner and entry.owner ~= owner and entry.owner:find('^job:') then
+      return {'claimed', entry.expires_ms, entry.owner, entry.digest}
     elseif entry.digest ~= digest then
       return {'reused'}
     elseif entry.status then

@@ -1,13 +1,15 @@
--- Whether a job has succeeded, but is pending again until its idempotency key's response has become its result once more.
-local function needs_new_result(stored, accept, job)
-  return stored[STATE] == 'succeeded' and is_new_submission(stored, accept)
-    and accept.created_ms >= stored[RESULT_UNTIL_MS] and not has_result(job)
+-- Whether the result of a success has expired, but no job has stored its key's success. The key may then have a stored
+-- response, from a request-reply call or from version 1, which the new submission makes the job's result again.
+local function may_have_stored_response(stored, accept, job)
+  local has_lost_result = stored[RESULT_UNTIL_MS] <= accept.created_ms and stored[RESULT_FORM] == ''
+  return stored[STATE] == 'succeeded' and has_lost_result and is_new_submission(stored, accept) and accept.due_ms == 0
+    and not has_result(job) and not is_duplicate(accept, job)
 end
 
 function apply.accept(stored, accept, job)
   local record = stored
   local may_set_parent = true
-  if not stored or is_restart(stored, accept) or needs_new_result(stored, accept, job) then
+  if not stored or is_restart(stored, accept) or may_have_stored_response(stored, accept, job) then
     record = stored and reopen(stored) or create_record(accept)
     record[STATE] = accept.due_ms > 0 and 'scheduled' or 'queued'
     record[DUE_MS] = accept.due_ms
@@ -31,6 +33,8 @@ function apply.accept(stored, accept, job)
   record[IS_UNVERSIONED] = accept.is_unversioned
   record[LABELS] = accept.labels ~= '' and accept.labels or record[LABELS]
   record[PATH] = accept.path ~= '' and accept.path or record[PATH]
+  set_uniqueness(record, accept)
+  note_keyed_submission(accept, job)
   return record
 end
 

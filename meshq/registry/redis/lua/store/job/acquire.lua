@@ -1,7 +1,7 @@
-function apply.acquire(stored, command)
-  local decision = decide_start(stored, command)
+function apply.acquire(stored, command, job)
+  local decision, replaced = decide_start(stored, command, job)
   if decision ~= 'start' then
-    return nil, decision
+    return nil, decision, replaced
   elseif get_memory().fill > START_FILL then
     return nil, 'full'
   end
@@ -35,6 +35,9 @@ function apply.acquire(stored, command)
   record[DUE_MS] = 0
   record[REASON] = ''
   record[RESUBMITTED_MS] = 0
+  set_uniqueness(record, command)
+  note_unique_start(record, job)
+  note_keyed_submission(command, job)
   return record, 'start'
 end
 

@@ -133,7 +133,8 @@ end
 -- Lets the record and the result of a job that is no longer listed expire as early as their guarantees allow.
 local function evict(history, cursor)
   local limits = history.limits
-  local key = history.prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
+  local id = cursor:sub(CURSOR_TIME_DIGITS + 1)
+  local key = history.prefix .. id
   local value = read_value(key)
   local record = value and decode_record(value)
   if not record or guards_cancellation(record) or record[CREATED_MS] ~= tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
@@ -147,6 +148,7 @@ local function evict(history, cursor)
     ttl_ms = math.max(ttl_ms, result_ttl_ms)
   end
   redis.call('PEXPIRE', key, format_int(ttl_ms))
+  expire_latest_start(history.prefix, id, record, ttl_ms)
 end
 
 local function count_older(history, age_ms)

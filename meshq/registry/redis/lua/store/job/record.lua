@@ -3,8 +3,8 @@
 local now = now_ms()
 
 -- One function for each command of core/jobs/updates.py: `apply[type](stored, command, job)`. `stored` is the job's record
--- or nil, and `job` is {key, limits}. It returns the new record, which may be `stored` changed in place, or nil if the
--- command does not apply. A second value is a `StartDecision`.
+-- or nil, and `job` is {id, key, prefix, limits}. It returns the new record, which may be `stored` changed in place, or nil if the
+-- command does not apply. Further values are those of `decide_start`.
 local apply = {}
 
 -- Whether Redis is known to use less than this fraction of maxmemory, or of the default. Unlike `fill`, that also has a
@@ -68,7 +68,7 @@ local function reopen(old)
     add_past_attempt(old, 0, old[FINISHED_MS], old[FINISHED_MS], old[STATE], 0) -- it has ended without an attempt
   end
   local record = new_record()
-  for _, field in ipairs({CREATED_MS, LABELS, PATH, HAS_CHILDREN, ROOT, PARENT, PAST_ATTEMPTS}) do
+  for _, field in ipairs({CREATED_MS, LABELS, PATH, HAS_CHILDREN, ROOT, PARENT, PAST_ATTEMPTS, UNIQUE_KEY, UNIQUE_ORDER}) do
     record[field] = old[field]
   end
   record[READY_MS] = now
@@ -85,6 +85,17 @@ end
 -- Whether the record must outlast a message that may still be delivered, and would then run.
 local function guards_cancellation(record)
   return record[CANCELLED_BY] ~= '' or (record[STATE] == 'cancelled' and record[HAS_DUPLICATES])
+end
+
+local function get_latest_start_key(prefix, record)
+  return prefix .. 'unique:' .. record[UNIQUE_KEY] .. ':started'
+end
+
+-- Lets a unique key's latest start (unique_order.lua) expire with the record that it names.
+local function expire_latest_start(prefix, id, record, ttl_ms)
+  if record[UNIQUE_KEY] ~= '' and call_shared('GET', get_latest_start_key(prefix, record)) == id then
+    redis.call('PEXPIRE', get_latest_start_key(prefix, record), format_int(ttl_ms))
+  end
 end
 
 local function set_holder(record, command)

@@ -30,11 +30,11 @@ local function plan_replacement(history, id, replace, previous_id, series_ms)
   if not previous or IS_FINISHED[previous[STATE]] then
     return replace.created_ms
   end
-  -- A client that waits can get this job's result, and send the next job, before this command arrives.
   local own_value = read_value(history.prefix .. id)
-  local own = own_value and decode_record(own_value)
-  local tolerance_ms = own and IS_FINISHED[own[STATE]] and 0 or MAX_REORDER_MS
-  if previous[CREATED_MS] > replace.created_ms + tolerance_ms then
+  local own = own_value and decode_record(own_value) or create_record(replace)
+  set_uniqueness(own, replace)
+  -- A client that waits can get this job's result, and send the next job, before this command arrives.
+  if is_later(previous, own, IS_FINISHED[own[STATE]] and 0 or MAX_REORDER_MS) then
     return nil
   end
   local is_overdue = previous[CREATED_MS] - series_ms >= replace.max_postponement_ms
@@ -51,11 +51,7 @@ local function delete_unique_entry(history, id, record)
   end
 end
 
-function apply.replace(stored, replace, job)
-  local record = apply.accept(stored, replace, job)
-  record[UNIQUE_KEY] = replace.unique_key
-  return record
-end
+apply.replace = apply.accept
 
 -- A `replace` causes this command for the predecessor. Unless it is cancelled now, that gets one attempt (`is_outdated`).
 function apply.mark_replaced(stored, command)

@@ -33,17 +33,6 @@ local function is_superseded(stored, report)
   return is_earlier and (is_leased or stored[STATE] == 'failed')
 end
 
--- A duplicate of a success. Its caller expects the result to last for the whole retention time, like the original's.
-local function renew_result(stored, report, job)
-  if has_result(job) or stored[RESULT_FORM] ~= '' then
-    extend_result(stored, report, job)
-  else
-    set_result(stored, report, job)
-    stored[REASON] = report.reason
-  end
-  return stored
-end
-
 -- The `AttemptOutcome` of an attempt after which the job continues. `record` does not have the report's values yet.
 local function get_outcome(record, report)
   if report.is_interrupted then
@@ -57,9 +46,6 @@ local function get_outcome(record, report)
 end
 
 function apply.report(stored, report, job)
-  if stored and stored[STATE] == 'succeeded' and report.state == 'succeeded' then
-    return renew_result(stored, report, job)
-  end
   if stored and is_superseded(stored, report) then
     return nil
   end
@@ -81,6 +67,7 @@ function apply.report(stored, report, job)
   record[NEXT_ATTEMPT] = report.next_attempt or record[NEXT_ATTEMPT]
   record[DEFERRALS] = report.deferrals or record[DEFERRALS]
   record[EXCUSED_FAILURES] = report.excused_failures or record[EXCUSED_FAILURES]
+  record[REPLACED_BY] = report.replaced_by ~= '' and report.replaced_by or record[REPLACED_BY]
   record[INTERRUPTIONS] = report.has_advanced and 0 or record[INTERRUPTIONS]
   if report.attempt then
     record[ATTEMPT] = report.attempt
@@ -109,7 +96,9 @@ function apply.report(stored, report, job)
     record[IS_ALONE] = false
     set_result(record, report, job)
   end
-  if report.state == 'cancelled' then
+  if report.state == 'succeeded' and report.credentials_hash ~= '' then
+    note_keyed_success(record, report, job)
+  elseif report.state == 'cancelled' then
     record[ACQUIRED_MS] = now -- the cancellation may be old, but its message is only now being acknowledged (see `evict`)
   end
   return record

@@ -19,18 +19,13 @@ local function is_restart(stored, command)
   if not IS_FINISHED[stored[STATE]] or not is_new_submission(stored, command) then
     return false
   end
-  local asks_to_start = command.type == 'acquire' or command.type == 'check'
   local elapsed_ms = command.created_ms - stored[FINISHED_MS]
   if stored[STATE] == 'failed' then
+    local asks_to_start = command.type == 'acquire' or command.type == 'check'
     local tolerance_ms = asks_to_start and CLOCK_TOLERANCE_MS or 0
     return command.replays > 0 or elapsed_ms >= -tolerance_ms
   end
-  -- After a success or a cancellation, submissions are duplicates until the idempotency key expires. The duplicate of a
-  -- success gets the key's stored response without asking to start, so one that asks shows that the key has already gone.
-  if stored[STATE] == 'succeeded' and asks_to_start then
-    return elapsed_ms >= 0
-  end
-  return elapsed_ms >= KEY_TTL_MS
+  return elapsed_ms >= KEY_TTL_MS -- after a success or a cancellation, submissions are duplicates until the key expires
 end
 
 -- Whether a message for `attempt` is a copy that must give way to the message of a later attempt.
@@ -43,8 +38,7 @@ local function is_outdated(record)
   return record[REPLACED_BY] ~= '' and record[ATTEMPT] > 0 and record[LIMIT] ~= WAITS_TO_FINISH
 end
 
--- Returns a `StartDecision` of core/jobs/updates.py.
-local function decide_start(stored, command)
+local function decide_by_record(stored, command)
   if not stored or is_restart(stored, command) then
     return 'start'
   elseif stored[STATE] == 'succeeded' or stored[STATE] == 'failed' then
@@ -57,11 +51,25 @@ local function decide_start(stored, command)
     return 'cancelled'
   elseif awaits_retry(stored, command.attempt) then
     return 'elsewhere'
+  elseif stored[LIMIT] == WAITS_TO_FINISH and command.submission ~= stored[SUBMISSION] then
+    return 'elsewhere'
   end
   return 'start'
 end
 
-function apply.check(stored, check)
-  return nil, decide_start(stored, check)
+-- Returns a `StartDecision` of core/jobs/updates.py, and for 'replaced' the record to reply with.
+local function decide_start(stored, command, job)
+  local decision = decide_by_record(stored, command)
+  if decision ~= 'start' or (stored and (stored[LEASE_UNTIL_MS] > now or stored[LIMIT] == WAITS_TO_FINISH)) then
+    return decision -- other jobs cannot stop an attempt that has begun
+  elseif is_duplicate(command, job) then
+    return 'duplicate'
+  end
+  local replaced = find_replacement(stored, command, job)
+  return replaced and 'replaced' or 'start', replaced
+end
+
+function apply.check(stored, check, job)
+  return nil, decide_start(stored, check, job)
 end
 
