@@ -46,12 +46,15 @@ def parse_key_success(value: bytes) -> KeySuccess | None:
     return KeySuccess(int(finished_ms), int(status), job_id.decode(), credentials_hash.decode())
 
 
-def is_claim_active(record: JobRecord | None, claim_expires_ms: int, now_ms: int) -> bool:
-    """Return whether the job that has claimed a key is about to start, is running, or has a result that waits for room."""
+def is_claim_active(record: JobRecord | None, claim_expires_ms: int, now_ms: int, *, may_lack_reports: bool) -> bool:
+    """Return whether the job that has claimed a key is about to start, is running, or has a result that waits for room.
+
+    `may_lack_reports` is set after a Redis outage, in which a running job could not renew its lease.
+    """
     claimed_ms = claim_expires_ms - round(CLAIM_TTL_SECONDS * 1000)
     has_started = record is not None and record.acquired_ms >= claimed_ms
     if not has_started and now_ms < claimed_ms + JOB_LEASE_MS:
         return True
     if record is None or record.is_finished:
         return False
-    return record.lease_until_ms > 0 or record.limit == WAITS_TO_FINISH
+    return record.lease_until_ms > (0 if may_lack_reports else now_ms) or record.limit == WAITS_TO_FINISH

@@ -24,6 +24,7 @@ from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Cancel, Keep, Replace, Report
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
+from meshq.core.protocol.message import Uniqueness
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
@@ -231,7 +232,9 @@ async def test_unique_jobs_and_checkpoints_are_accessible_only_to_their_services
     async with users.sidecar(OPERATOR_NAME) as (control, _):
         await control.snapshot()  # loads the functions
     async with users.sidecar("shop") as (_, shop), users.sidecar("orders") as (_, orders):
-        unique_job = Replace(created_ms=round(time.time() * 1000), unique_key="k", max_postponement_ms=60_000)
+        unique_job = Replace(
+            created_ms=round(time.time() * 1000), unique=Uniqueness(key="k"), max_postponement_ms=60_000
+        )
         for job_id in ("a", "b"):
             await shop.update_jobs("orders", "shop", {job_id: unique_job})
         await orders.put_job_checkpoint("orders", "b", b"8")

@@ -20,6 +20,7 @@ from meshq.core.jobs.updates import (
     Report,
     StartDecision,
 )
+from meshq.core.protocol.message import Uniqueness
 from meshq.interfaces import KeyState, StoreDataError
 from tests.contract.store.backends import StoreBackend
 
@@ -37,7 +38,7 @@ UNREADABLE_RECORDS = {
     "empty": b"",
 }
 ACQUIRE = Acquire(instance="a", holder="h", acquired_ms=1, lease_until_ms=2, attempt=1)
-REPLACE = Replace(created_ms=5, unique_key="u", max_postponement_ms=1000)
+REPLACE = Replace(created_ms=5, unique=Uniqueness(key="u"), max_postponement_ms=1000)
 PREFIX = "meshq:test:job:{orders/shop}:"
 
 

@@ -155,16 +155,19 @@ class IdempotencyGuard:
 
     Args:
         store: Holds the leases and responses.
+        job_keys: Reads the outcome of a key that a job has claimed or completed.
         clock: Clock used for leases and timeouts.
         metrics: Records deduplication metrics.
         served_by: This instance, as `<service>/<version>/<instance>`.
         lease_seconds: Duration of a lease in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
     """
 
-    def __init__(self, store: Store, clock: Clock, metrics: Metrics, served_by: str, lease_seconds: float) -> None:
+    def __init__(
+        self, store: Store, job_keys: JobKeys, clock: Clock, metrics: Metrics, *, served_by: str, lease_seconds: float
+    ) -> None:
         self._store = store
         self._clock = clock
-        self.job_keys = JobKeys(store, clock)
+        self.job_keys = job_keys
         self._metrics = metrics
         self._served_by = served_by
         self._lease_seconds = lease_seconds

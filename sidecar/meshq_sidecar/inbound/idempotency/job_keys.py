@@ -10,6 +10,7 @@ from meshq.core.jobs.results import decode_result, rebuild_result
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Clock, KeyLookup, Store
+from meshq_sidecar.inbound.redis_outages.tracker import OutageTracker
 
 
 class JobOutcome(NamedTuple):
@@ -22,7 +23,8 @@ class JobOutcome(NamedTuple):
 class JobKeys:
     """Reads the job histories for a key. `caller` is the key's sender. Methods raise `StoreUnavailableError`."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: Store, clock: Clock, outages: OutageTracker) -> None:
+        self._outages = outages
         self._store = store
         self._clock = clock
 
@@ -49,7 +51,8 @@ class JobKeys:
     async def try_end_abandoned_claim(self, key: IdempotencyKey, caller: str, claim: KeyLookup) -> bool:
         """End another job's claim unless that job is using it, and return whether the key may have changed."""
         record = await self._store.get_job(key.service, caller, claim.owner.removeprefix(CLAIM_PREFIX))
-        if is_claim_active(record, claim.expires_at_ms, self._clock.mesh_ms()):
+        now_ms = self._clock.mesh_ms()
+        if is_claim_active(record, claim.expires_at_ms, now_ms, may_lack_reports=self._outages.may_lack_reports):
             return False
         await self.end_claim(key._replace(digest=claim.digest), caller, claim.owner, claim.expires_at_ms)
         return True

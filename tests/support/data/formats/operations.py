@@ -18,7 +18,7 @@ from meshq.core.jobs.limits import Allowance, AllowanceAction, JobLimit, find_al
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Accept, Acquire, Cancel, Defer, Replace, Report
-from meshq.core.protocol.message import Record
+from meshq.core.protocol.message import Record, Uniqueness
 from meshq.core.registry.capture import CaptureTable, PortEndpoints
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.overflows import Overflow
@@ -139,7 +139,7 @@ async def write(harness: Harness) -> None:
     job_steps = [
         ("aa", Accept(created_ms=now_ms - 1, major=1, due_ms=now_ms + 60_000)),
         ("bb", Defer(created_ms=now_ms - 2, major=2, limit="rate 2/m")),
-        ("cc", Replace(created_ms=now_ms - 3, unique_key="unique", max_postponement_ms=600_000)),
+        ("cc", Replace(created_ms=now_ms - 3, unique=Uniqueness(key="unique"), max_postponement_ms=600_000)),
         ("dd", Acquire(created_ms=now_ms - 4, lease_until_ms=now_ms + 10_000, **holder)),
         ("dd", Report(state=JobState.QUEUED, created_ms=now_ms - 4, has_children=True, **holder)),
         ("dd", Cancel(cancelled_by="caller")),

@@ -70,7 +70,7 @@ async def test_unexpected_store_error_does_not_dead_letter_a_job(harness: Harnes
 
 async def test_stopping_sidecar_fetches_no_more_jobs(harness: Harness) -> None:
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
-    await checkout.send("orders", headers=KEY)
+    checkout.call("orders", "POST /", headers=KEY)
     request = await orders.app.next_request()
     with harness.faults.outage("store", orders), harness.faults.hold_deliveries(orders):
         request.respond()
@@ -80,4 +80,4 @@ async def test_stopping_sidecar_fetches_no_more_jobs(harness: Harness) -> None:
         await checkout.send("orders")
         depth = await harness.depth("meshq.orders.v1.work")
         await stopping
-    assert depth == (1, 1), "the first job waits for Redis, and the second stays in the queue"
+    assert depth == (1, 0), "the call's response waits for Redis, and the job stays in the queue"

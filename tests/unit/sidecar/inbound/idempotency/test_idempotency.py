@@ -104,11 +104,14 @@ async def test_duplicates_waiting_for_the_original_call_do_not_count_toward_the_
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="2")
     await orders.raise_prefetch()
-    first, *_ = [await pay_durably(checkout) for _ in range(4)]
+    pay(checkout)
+    first = await orders.app.next_request()
+    for _ in range(3):
+        await pay_durably(checkout)
     unrelated = await checkout.send("orders")
 
-    assert await harness.depth(WORK) == (0, 5)
-    assert [request.id for request in orders.app.requests] == [first, unrelated]
+    assert await harness.depth(WORK) == (0, 4)
+    assert [request.id for request in orders.app.requests] == [first.id, unrelated]
 
 
 async def test_job_with_an_idempotency_key_keeps_its_turn(harness: Harness) -> None:
@@ -272,11 +275,13 @@ async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
     harness: Harness, status: int, processed: bool
 ) -> None:
     orders, checkout = await start(harness)
-    _, duplicate = [await pay_durably(checkout) for _ in range(2)]
+    pay(checkout)
     first = await orders.app.next_request()
+    duplicate = await pay_durably(checkout)
+    assert await harness.depth(WORK) == (0, 1)
 
     await orders.api("POST /v1/self/pause", json={})
-    assert await harness.depth(WORK) == (1, 1)
+    assert await harness.depth(WORK) == (1, 0)
     first.respond(status)
     await asyncio.sleep(2)
     assert await harness.depth(WORK) == (1, 0)
@@ -295,7 +300,7 @@ async def test_unrenewed_idempotency_lease_expires_after_the_app_timeout_plus_th
     harness: Harness, app_timeout: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT=f"{app_timeout}s", MESHQ_RETRY="1")
-    await pay_durably(checkout)
+    pay(checkout)
     request = await orders.app.next_request()
     harness.faults.outage("store", orders)
     await switch_instance(harness, orders)
@@ -373,11 +378,15 @@ async def test_request_reply_duplicate_stops_waiting_for_the_original_but_a_dura
     assert await other.metric("meshq_retries_total") == 0
 
 
-async def test_another_instance_takes_over_an_idempotency_key_after_15_s_without_a_lease_renewal(
-    harness: Harness,
+@pytest.mark.parametrize(("is_job", "seconds"), [(False, 15), (True, 10)], ids=["call", "job"])
+async def test_another_instance_takes_over_an_idempotency_key_without_a_lease_renewal(
+    harness: Harness, is_job: bool, seconds: int
 ) -> None:
     orders, checkout = await start(harness)
-    await pay_durably(checkout)
+    if is_job:
+        await pay_durably(checkout)
+    else:
+        pay(checkout)
     lost = await orders.app.next_request()
     other = await switch_instance(harness, orders)
     other.app.respond_with(200, b"second", after=2)
@@ -388,7 +397,7 @@ async def test_another_instance_takes_over_an_idempotency_key_after_15_s_without
         await harness.until(lambda: other.app.requests)
     lost.respond(200, b"first")
 
-    assert 15 <= other.app.requests[0].received_at - started_at <= 16
+    assert seconds - 0.1 <= other.app.requests[0].received_at - started_at <= seconds + 1
     assert [(await duplicate).body, (await pay(checkout)).body] == [b"second", b"second"]
 
 
@@ -487,13 +496,13 @@ async def test_response_is_stored_although_its_instance_stops_during_an_outage(h
 
 @pytest.mark.slow
 async def test_responses_that_wait_for_the_store_count_against_max_memory(harness: Harness) -> None:
-    orders = await harness.start("orders", MESHQ_MAX_MEMORY="16MiB", MESHQ_APP_CONCURRENCY="1")
-    checkout = await harness.start_client("checkout")
+    settings = {"MESHQ_MAX_MEMORY": "16MiB", "MESHQ_APP_CONCURRENCY": "1", "MESHQ_SUBSCRIBE": "a:paid@1=/on/a"}
+    orders, checkout = await start(harness, **settings)
     orders.app.respond_with(200, bytes(2**20))
 
     with harness.faults.outage("store", orders, method="complete_key"):
         for number in range(16):
-            await pay_durably(checkout, f"POST /pay/{number}")
+            await checkout.publish("paid", headers={"Idempotency-Key": str(number)})
         await asyncio.sleep(5)
         assert len(orders.app.requests) <= 8
 

@@ -92,14 +92,13 @@ async def test_restart_tolerates_a_caller_whose_clock_lags(
     assert (await harness.store.update_jobs("ocr", "shop", {"job": check}))["job"].decision is decision
 
 
-async def test_submission_renews_an_expired_result(harness: Harness) -> None:
+async def test_submission_gets_a_result_whose_guarantee_has_ended(harness: Harness) -> None:
     ocr, shop = await start_pods(harness, MESHQ_RESULT_TTL="60s")
     job_id = await shop.send("ocr", headers=KEY)
     (await ocr.app.next_request()).respond(201)
     await asyncio.sleep(61)
-    assert (await shop.result(job_id)).status == 410
     await shop.send("ocr", headers=KEY | {"Meshq-Delay": "1s"})
-    assert (await shop.result(job_id)).status == 202
+    assert (await shop.result(job_id)).status == 201
     await asyncio.sleep(2)
     assert ((await shop.result(job_id)).status, len(ocr.app.requests)) == (201, 1)
 

@@ -29,7 +29,7 @@ async def list_revisions(search: Pod) -> list[int]:
 
 
 def list_unique_keys(harness: Harness) -> list[bytes]:
-    return [key for key in harness.redis.keyspace.values if b":unique:" in key]
+    return [key for key in harness.redis.keyspace.values if b":unique:" in key and not key.endswith(b":started")]
 
 
 async def test_only_the_last_of_many_waiting_submissions_runs(harness: Harness) -> None:
@@ -265,6 +265,7 @@ async def test_cli_shows_which_job_has_replaced_another(harness: Harness) -> Non
     assert "replaced by" in (await harness.cli("jobs", "list", "search")).out
 
 
+@pytest.mark.slow
 async def test_job_that_is_due_earlier_replaces_an_overdue_predecessor(harness: Harness) -> None:
     search, editor = await harness.start("search"), await harness.start_client("editor")
     search.app.respond_with(200)
@@ -275,3 +276,53 @@ async def test_job_that_is_due_earlier_replaces_an_overdue_predecessor(harness: 
     await asyncio.sleep(605)
 
     assert [request.json() for request in search.app.requests] == [3]
+
+
+@pytest.mark.parametrize("is_one_sender", [True, False])
+async def test_earlier_job_does_not_start_last_if_its_replacement_is_lost(
+    harness: Harness, is_one_sender: bool
+) -> None:
+    search, front = await start_pods(harness)
+    other = front if is_one_sender else await harness.start_client("front")
+    with harness.faults.outage("store", front), harness.faults.outage("store", other):
+        stale = await reindex(front, 1, DEBOUNCED)
+        await asyncio.sleep(0 if is_one_sender else 0.6)
+        latest = await reindex(other, 2)
+
+    assert await list_revisions(search) == [2]
+    job = await front.job(stale)
+    assert (job["state"], job["replacedBy"]) == ("cancelled", latest)
+
+
+@pytest.mark.slow
+async def test_job_that_is_left_to_run_does_not_start_after_a_later_one(harness: Harness) -> None:
+    search, front = await start_pods(harness)
+    await search.api("POST /v1/self/pause")
+    await reindex(front, 1)
+    await asyncio.sleep(MAX_POSTPONEMENT_MS / 1000)
+    await reindex(front, 2, DEBOUNCED)
+    await reindex(front, 3, DEBOUNCED)  # it leaves its predecessor to run, and starts a new series
+    await reindex(front, 4)
+    await search.api("POST /v1/self/resume")
+
+    assert await list_revisions(search) == [4]
+
+
+@pytest.mark.parametrize("has_later_started", [False, True])
+async def test_replay_of_a_stale_job_needs_force(harness: Harness, has_later_started: bool) -> None:
+    search, front = await start_pods(harness)
+    stale = await reindex(front, 1)
+    (await search.app.next_request()).respond(422)
+    await harness.settle()
+    search.app.respond_with(200)
+    await reindex(front, 2, UNIQUE if has_later_started else DEBOUNCED)
+    await harness.settle()
+
+    replay = await harness.cli("dead", "replay", stale)
+    if has_later_started:
+        assert (replay.code, "--force" in replay.out + replay.err) == (1, True)
+        assert [letter["id"] for letter in await harness.dead_letters("search.v1")] == [stale]
+        replay = await harness.cli("dead", "replay", stale, "--force")
+
+    assert replay.code == 0
+    assert await list_revisions(search) == ([1, 2, 1] if has_later_started else [1, 1, 2])

@@ -1,0 +1,161 @@
+"""A job with an idempotency key has one lease and one result, and its success outlasts its record."""
+
+import asyncio
+from base64 import b64encode
+from collections import Counter
+
+import pytest
+
+from meshq import Service
+from meshq.core.delivery.idempotency import DAY_SECONDS, RetentionLimits
+from meshq.testing import TestMesh
+from tests.support.harness import Harness, Pod
+
+KEY = {"Idempotency-Key": "order-7"}
+GENERATED_KEY = KEY | {"Meshq-Idempotency-Generated": "1"}
+OTHER_ID = {"Meshq-Callback": "/done"}
+"""A submission with another callback has an ID of its own."""
+WAIT = {"Prefer": "respond-async, wait=30"}
+
+
+async def start_pods(harness: Harness) -> tuple[Pod, Pod]:
+    harness.retention = RetentionLimits(max_finished_jobs=1, min_finished_jobs=1, result_ttl=1, evicted_job_ttl=1)
+    billing, shop = await harness.start("billing", MESHQ_APP_CONCURRENCY="4"), await harness.start("shop")
+    shop.app.respond_with(200)
+    return billing, shop
+
+
+async def succeed(billing: Pod, shop: Pod, headers: dict[str, str] = KEY) -> str:
+    job_id = await shop.send("billing", "POST /pay", headers=headers)
+    (await billing.app.next_request()).respond(201, b"receipt")
+    await asyncio.sleep(0.1)
+    return job_id
+
+
+async def evict(harness: Harness, billing: Pod, shop: Pod, job_id: str) -> None:
+    await succeed(billing, shop, headers={})
+    billing.app.requests.pop()
+    await asyncio.sleep(2)
+    assert await harness.store.get_job("billing", "shop", job_id) is None
+
+
+async def test_result_is_the_only_copy_of_the_response(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await succeed(billing, shop)
+
+    copies = [key for key, value in harness.redis.keyspace.values.items() if b"receipt" in repr(value).encode()]
+    assert [key.rpartition(b":")[2] for key in copies] == [b"result"]
+
+
+@pytest.mark.parametrize("headers", [WAIT, WAIT | OTHER_ID, {}], ids=["same job", "other job", "call"])
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_duplicate_gets_the_result(harness: Harness, headers: dict[str, str], is_running: bool) -> None:
+    billing, shop = await start_pods(harness)
+    await shop.send("billing", "POST /pay", headers=KEY)
+    original = await billing.app.next_request()
+    if not is_running:
+        original.respond(201, b"receipt")
+        await harness.settle()
+
+    duplicate = shop.call("billing", "POST /pay", headers=KEY | headers)
+    if is_running:
+        await asyncio.sleep(0.5)
+        original.respond(201, b"receipt")
+
+    assert ((await duplicate).status, (await duplicate).body, billing.app.requests) == (201, b"receipt", [original])
+
+
+@pytest.mark.parametrize("key", [KEY, GENERATED_KEY], ids=["own key", "generated key"])
+async def test_key_keeps_the_status_of_a_job_whose_record_is_gone(harness: Harness, key: dict[str, str]) -> None:
+    billing, shop = await start_pods(harness)
+    job_id = await succeed(billing, shop, key)
+    finished_at = (await shop.job(job_id))["finishedAt"]
+    await evict(harness, billing, shop, job_id)
+
+    response = await shop.call("billing", "POST /pay", headers=key | WAIT)
+
+    job = await shop.job(job_id)
+    assert (response.error, response.headers["Meshq-Job-State"]) == ("response-not-stored", "succeeded")
+    assert (job["state"], job["status"], job["finishedAt"]) == ("succeeded", 201, finished_at)
+    assert (len(billing.app.requests), await harness.dead_letters("billing.v1")) == (1, [])
+
+
+async def test_key_keeps_the_digest_of_a_job_whose_record_is_gone(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await evict(harness, billing, shop, await succeed(billing, shop))
+
+    assert (await shop.call("billing", "POST /pay", headers=KEY | WAIT, body=b"other")).error == "key-reused"
+
+
+async def test_other_job_without_a_result_fails_and_runs_only_if_it_is_replayed(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await evict(harness, billing, shop, await succeed(billing, shop))
+    billing.app.respond_with(200)
+
+    duplicate = await shop.send("billing", "POST /pay", headers=KEY | OTHER_ID)
+    assert [letter["reason"] for letter in await harness.dead_letters("billing.v1")] == ["response-not-stored"]
+    assert len(billing.app.requests) == 1
+    await harness.cli("dead", "replay", duplicate)
+    await harness.settle()
+
+    assert ((await shop.job(duplicate))["state"], len(billing.app.requests)) == ("succeeded", 2)
+
+
+async def test_key_is_free_as_soon_as_its_job_has_failed(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await shop.send("billing", "POST /pay", headers=KEY)
+    (await billing.app.next_request()).respond(422)
+    await asyncio.sleep(0.1)
+
+    assert [key for key in harness.redis.keyspace.values if b":dedup:" in key] == []
+
+
+@pytest.mark.parametrize("headers", [WAIT | OTHER_ID, {}], ids=["other job", "call"])
+async def test_duplicate_gets_the_result_if_the_claim_was_never_ended(
+    harness: Harness, headers: dict[str, str]
+) -> None:
+    billing, shop = await start_pods(harness)
+    with harness.faults.outage("store", billing, method="complete_key"):
+        await succeed(billing, shop)
+        await billing.kill()
+    other = await harness.start("billing")
+
+    response = await shop.call("billing", "POST /pay", headers=KEY | headers)
+
+    assert (response.body, other.app.requests) == (b"receipt", [])
+
+
+@pytest.mark.slow
+async def test_delayed_duplicate_does_not_run_after_its_key_and_record_have_expired() -> None:
+    billing = Service("billing")
+    runs = Counter[str]()
+
+    @billing.post("/pay")
+    async def pay(order: str) -> None:
+        runs[order] += 1
+
+    async with TestMesh() as mesh:
+        await mesh.serve(billing)
+        shop = mesh.client("shop")
+
+        async def send(order: str, password: str = "a", delay: float | None = None) -> None:
+            headers = {"Authorization": "Basic " + b64encode(f"ann:{password}".encode()).decode()}
+            await shop.send(
+                "billing", "POST /pay", params={"order": order}, idempotency_key=order, headers=headers, delay=delay
+            )
+            await mesh.advance(1)
+
+        orders = [f"{password} {moment}" for password in "ab" for moment in ("before", "after")]
+        for order in orders:
+            password, moment = order.split()  # with another password, the duplicate has an ID of its own
+            if moment == "after":
+                await send(order)
+            await send(order, password, delay=8 * DAY_SECONDS)
+            if moment == "before":
+                await send(order)
+        await mesh.advance(8 * DAY_SECONDS + 60)
+        assert runs == dict.fromkeys(orders, 1)
+
+        for order in orders:
+            await send(order)
+        assert runs == dict.fromkeys(orders, 2), "a submission after the key's lifetime is new work"
