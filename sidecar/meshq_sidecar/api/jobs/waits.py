@@ -1,7 +1,7 @@
 """Reads a job for a client: at once, after a wait, or as a stream of changes.
 
 A waiter is notified, and polling only covers a lost notification. If the waiter is the job's parent, it frees its slot
-meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_parents`).
+meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_handlers`).
 """
 
 import json
@@ -22,7 +22,7 @@ from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.api.jobs.notifications import READ_RETRY_SECONDS, JobListener, JobNotifications
 from meshq_sidecar.api.jobs.responses import describe, get_index
 from meshq_sidecar.api.jobs.sent_jobs import SentJob, SentJobs, as_running
-from meshq_sidecar.inbound.jobs.waiting_parents import Child, Parents
+from meshq_sidecar.inbound.jobs.waiting_handlers import Child, Parents
 
 POLL_SECONDS = 5.0
 """How often a waiter reads its job without a notification."""

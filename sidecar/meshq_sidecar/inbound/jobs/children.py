@@ -1,6 +1,6 @@
 """Makes a job that has `Meshq-Parent` the child of the job that this instance is running.
 
-The child inherits the parent's labels, and is cancelled with the parent. `waiting_parents` tracks when the parent waits for it.
+The child inherits the parent's labels, and is cancelled with the parent. `waiting_handlers` tracks when the parent waits for it.
 
 A job with an idempotency key keeps its ID when it is sent again, so a *submission* token tells the sends apart. A
 child's token is derived from its parent, which lets a retried parent recognize a child that has already failed.
@@ -23,7 +23,7 @@ from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq_sidecar.inbound.jobs.tracker import ChildKey, TrackedJob
-from meshq_sidecar.inbound.jobs.waiting_parents import Child, parent_requeued_response
+from meshq_sidecar.inbound.jobs.waiting_handlers import Child, parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
 
 FOLLOW_INTERVAL_SECONDS = 0.5
