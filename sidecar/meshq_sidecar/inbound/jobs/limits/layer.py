@@ -121,10 +121,14 @@ class JobLimiter:
     async def hold_for_slot(self, message: Message) -> Attempt:
         return self._move_to_held_queue(message, message.source.queue, SLOT_DESCRIPTION, is_throttled=False)
 
+    def limit_parked(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Defer a job or an event while too many like it wait for jobs (see `admission.parking`)."""
+        if self._context.admission.is_parking_full(message.request):
+            return self._back_off(message, reason="the number of handlers that wait for jobs (MESHQ_APP_MAX_OPEN)")
+        return inner(message)
+
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         request = message.request
-        if self._context.admission.is_parking_full(request):
-            return self._back_off(message, reason="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
         if self._context.policy.limits and request.is_job:
             permit = self._build_permit(message, self._choose_action(message))
             if permit.allowances:
