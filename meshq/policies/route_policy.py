@@ -327,7 +327,7 @@ class Limit(StrictModel):
     rate: Annotated[str, matching_pattern(RATE_PATTERN, "a rate such as 10/s, 100/m or 500/h")] | None = None
     """How many jobs may start per second, minute or hour: `100/m`. The starts are spread evenly."""
     concurrency: Annotated[int, integer(1, MAX_CONCURRENCY)] | None = None
-    """How many jobs may run at the same time. A job that waits for a child lends its permit to deeper jobs."""
+    """How many jobs may run at the same time. A job that waits for another lends its permit to deeper jobs."""
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> Self:

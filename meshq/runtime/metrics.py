@@ -308,7 +308,7 @@ class PrometheusMetrics:
         yield from self._inbound_requests.collect()
         child_waits = HistogramMetricFamily(
             name="meshq_child_wait_seconds",
-            documentation="The time for which an attempt of a job has waited for its children, if it has",
+            documentation="The time for which an attempt's handler has waited for children or other jobs, if it has",
             labels=["topic"],
         )
         for topic, histogram in self._child_waits.items():

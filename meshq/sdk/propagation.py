@@ -28,7 +28,7 @@ from typing import Any, Protocol
 
 from meshq.core.http.messages import IDEMPOTENT_METHODS, Headers, HttpRequest
 
-_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+_INHERITED_HEADERS = ("traceparent", "tracestate", "baggage", "meshq-attempt-id")
 _RENAMED_KEY = re.compile(r"([0-9a-f]{32}-[0-9]+)\+([0-9]{1,9})")
 MAX_TRACKED_CALLS = 100
 """Length at which the list of calls tracked for a missing `await` is pruned, by removing the calls already awaited."""
@@ -57,11 +57,18 @@ class NestedCalls:
         """The header that names the handler's message, once a call has carried it."""
 
     def get_inherited_headers(self, *, with_deadline: bool) -> Headers:
-        """Return the headers that a call inherits: the trace context, and optionally the deadline."""
-        headers = [(name.encode(), self._headers[name].encode()) for name in _TRACE_HEADERS if name in self._headers]
+        """Return the headers that a call inherits: the trace context, the attempt's ID, and optionally the deadline."""
+        headers = [
+            (name.encode(), self._headers[name].encode()) for name in _INHERITED_HEADERS if name in self._headers
+        ]
         if with_deadline and "meshq-deadline" in self._headers:
             headers.append((b"Meshq-Deadline", self._headers["meshq-deadline"].encode()))
         return headers
+
+    @property
+    def attempt_id(self) -> str:
+        """The ID by which the sidecar recognizes a job's or an event's handler that waits for a job; otherwise empty."""
+        return self._headers.get("meshq-attempt-id", "")
 
     def get_parent_headers(self) -> Headers:
         """Return the header that makes a job the child of the handler's message, if that is a job."""

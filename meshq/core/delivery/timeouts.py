@@ -30,7 +30,7 @@ CONSUMER_TIMEOUT_MARGIN_SECONDS = 10 * 60.0
 MAX_CALL_TIMEOUT_SECONDS = DEFAULT_CONSUMER_TIMEOUT_SECONDS - CONSUMER_TIMEOUT_MARGIN_SECONDS
 """The most time that an app has for a call from an external AMQP client, which stays unacknowledged meanwhile."""
 MAX_PAUSE_SECONDS = 60.0
-"""The time after which the timeout of a waiting job runs again, unless the job has followed a child since."""
+"""The time after which the timeout of a waiting handler runs again, unless it has followed a job since."""
 TIMER_TOLERANCE_SECONDS = 0.002
 """How early a timer may fire."""
 
@@ -58,7 +58,7 @@ def parse_app_timeout(value: object) -> float:
 
 
 class AttemptTimeout:
-    """The timeout of one attempt, which does not run while a job waits for its children. Times are monotonic seconds.
+    """The timeout of one attempt, which does not run while its handler waits for jobs. Times are monotonic seconds.
 
     Args:
         started_at: The start of the attempt.

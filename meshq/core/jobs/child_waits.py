@@ -1,6 +1,6 @@
-"""The periods of an attempt in which a job's handler has waited for its child jobs.
+"""The periods of an attempt in which a handler has waited for jobs, which are usually its children.
 
-A period starts when the handler follows a pending child, and ends when the job has its slot and its permits again.
+A period starts when the handler follows a pending job, and ends when it has its slot and its permits again.
 """
 
 from collections.abc import Iterable

@@ -7,8 +7,8 @@ I.371). A concurrency is enforced with *permits*: each running job holds one, wh
 A job that cannot start waits in the held queue, and makes the allowance *contended*, so that new jobs line up behind it.
 The dispatcher reserves the allowances for the next job, and *wakes* it (docs/internals/jobs.md).
 
-A job that waits for a child lends its permits to deeper jobs, those with more ancestors. Keeping them would deadlock,
-and releasing them would let any number of parents start.
+A job that waits for another lends its permits to deeper jobs, those that a longer chain of jobs has sent. Keeping them would
+deadlock, and releasing them would let any number of parents start. It lends them to all jobs only if they hold up the awaited one.
 
 lua/store/use_allowances.lua implements these rules.
 """
@@ -38,6 +38,8 @@ and its broker node for that, and recovering from such a loss can take 20 s.
 RESERVATION_MS = 10_000
 RECHECK_MS = 5000
 """How long a refusal by a concurrency stands if no permit is freed, because permits can also expire."""
+BELOW_ALL_DEPTHS = -1
+"""The depth with which a permit is lent to every job. The other lent permits of its allowances are then free too."""
 SLOT_DESCRIPTION = "a free slot"
 """What a held job waits for if no allowance blocks it."""
 
@@ -115,7 +117,7 @@ def _build_allowances(limit: JobLimit, value: str) -> list[Allowance]:
 
 def get_depth(job: Request) -> int:
     lineage = job.durable_options.lineage
-    return 0 if lineage is None else lineage.depth
+    return job.durable_options.depth if lineage is None else lineage.depth
 
 
 class AllowanceAction(StrEnum):

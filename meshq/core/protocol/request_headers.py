@@ -23,6 +23,7 @@ _MESSAGES = HeaderUse.CALL | HeaderUse.JOB | HeaderUse.EVENT
 REQUEST_HEADERS: dict[str, HeaderUse] = {
     "Meshq-Api": _MESSAGES,
     "Meshq-Async": _MESSAGES,
+    "Meshq-Attempt-Id": HeaderUse.JOB | HeaderUse.FORWARDED,
     "Meshq-Callback": HeaderUse.JOB,
     "Meshq-Deadline": _MESSAGES | HeaderUse.CAPTURED_CALL | HeaderUse.FORWARDED,
     "Meshq-Delay": HeaderUse.JOB | HeaderUse.EVENT,

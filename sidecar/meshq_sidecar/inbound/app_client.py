@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from secrets import token_hex
 
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.fingerprint import FINGERPRINT_HEADER
@@ -30,6 +31,7 @@ from meshq.interfaces import Clock, HttpClient
 from meshq.runtime.tasks import noop, resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.identity import SenderIdentity
 from meshq_sidecar.inbound.delivery.message import Attempt, Message
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
@@ -115,6 +117,10 @@ class AppClient:
         """Return whether the app is still working on a cancelled or overdue request with this ID."""
         return message_id in self._cancelled_requests.values()
 
+    def is_aborted(self, handle: DeliveryHandle) -> bool:
+        """Like `is_cancelled`, for one message. The subscriptions of an event share its ID."""
+        return any(request.message and request.message.handle is handle for request in self._cancelled_requests)
+
     def has_received_key(self, key: bytes) -> bool:
         """Return whether a recent request to the app carried this idempotency key.
 
@@ -162,6 +168,9 @@ class AppClient:
         if request.unversioned:
             self._on_unversioned_call(source.topic)
         headers = self._build_headers(request, source, message.sender)
+        if request.is_durable:
+            message.handle.attempt_id = token_hex(8)
+            headers.append((b"Meshq-Attempt-Id", message.handle.attempt_id.encode()))
         if source.holds_callbacks:  # this sidecar built the callback request, so its mesh headers are trusted
             headers += [pair for pair in request.headers if pair[0].lower().startswith(OUTCOME_HEADER_PREFIXES)]
         target = request.target if source.path is None else source.path

@@ -1,7 +1,7 @@
 """Reads a job for a client: at once, after a wait, or as a stream of changes.
 
-A waiter is notified, and polling only covers a lost notification. If the waiter is the job's parent, it frees its slot
-meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_handlers`).
+A waiter is notified, and polling only covers a lost notification. If the waiter is a job's or an event's handler, it
+frees its slot meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_handlers`).
 """
 
 import json
@@ -22,7 +22,7 @@ from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.api.jobs.notifications import READ_RETRY_SECONDS, JobListener, JobNotifications
 from meshq_sidecar.api.jobs.responses import describe, get_index
 from meshq_sidecar.api.jobs.sent_jobs import SentJob, SentJobs, as_running
-from meshq_sidecar.inbound.jobs.waiting_handlers import Child, Parents
+from meshq_sidecar.inbound.jobs.waiting_handlers import AwaitedJob, WaitingHandlers
 
 POLL_SECONDS = 5.0
 """How often a waiter reads its job without a notification."""
@@ -40,30 +40,32 @@ class JobRead(Struct, frozen=True, kw_only=True):
     job_id: str
     needs_record: bool = False
     """Whether the client wants the job's resource, and not its result."""
+    attempt_id: str = ""
+    """The attempt whose handler makes the request, if the client names it."""
     parent_id: str = ""
-    """The running job that makes the request, if the client names it."""
+    """The running job whose handler makes the request. `attempt_id` takes precedence."""
     held_until: float | None = None
     """The monotonic time at which `Prefer: wait` expires."""
     index: str = ""
     """The `Meshq-Index` that the client has seen. With it, any change ends the wait."""
     keeps_waiting: bool = False
-    """Whether a parent will ask again, and so needs no slot if its child is unfinished."""
+    """Whether a handler will ask again, and so needs no slot if the job is unfinished."""
 
 
-class ParentRequeuedError(Exception):
-    """The job that waits for the requested one is being returned to its queue."""
+class HandlerRequeuedError(Exception):
+    """The message whose handler waits for the job is being returned to its queue."""
 
 
 class JobWaits:
-    """The requests that wait for jobs. `get_parents` returns the running jobs that may be making them."""
+    """The requests that wait for jobs. `get_handlers` returns the running handlers that may be making them."""
 
     def __init__(
-        self, jobs: SentJobs, notifications: JobNotifications, clock: Clock, get_parents: Callable[[], Parents]
+        self, jobs: SentJobs, notifications: JobNotifications, clock: Clock, get_handlers: Callable[[], WaitingHandlers]
     ) -> None:
         self._jobs = jobs
         self._notifications = notifications
         self._clock = clock
-        self._get_parents = get_parents
+        self._get_handlers = get_handlers
         self._event_streams: set[BodyStream] = set()
         self._is_draining = False
         self._tasks = BackgroundTasks()
@@ -87,13 +89,17 @@ class JobWaits:
         """Return the job as this client may see it, or None if it is unknown.
 
         Raises:
-            ParentRequeuedError: The client must stop waiting.
+            HandlerRequeuedError: The client must stop waiting.
             StoreUnavailableError: As for `SentJobs.read`.
         """
-        held_until = request.held_until
-        if held_until is None:
-            return await self._poll(request)
-        request = self._assign_parent(request)
+        if request.held_until is None:
+            job = await self._poll(request)
+        else:
+            job = await self._hold(self._assign_handler(request), request.held_until)
+        self._forget_unless_pending(request, job)
+        return job
+
+    async def _hold(self, request: JobRead, held_until: float) -> SentJob | None:
         with self._notifications.listen(request.job_id, wants_progress=bool(request.index)) as listener:
             job = await self._read(request)
             while job is not None and not self._ends_wait(request, job):
@@ -102,21 +108,21 @@ class JobWaits:
                     break
                 await self._wait_for_change(request, job, listener, remaining_seconds)
                 job = await self._read(request)
-        child = self._find_child(request)
-        if child is None or not child.parent.is_waiting or (request.keeps_waiting and _is_pending(job)):
+        awaited = self._find_awaited(request)
+        if awaited is None or not awaited.handler.is_waiting or (request.keeps_waiting and _is_pending(job)):
             return job
-        job = self._withhold(child, job)
-        while not await child.parent.try_resume():
+        job = self._withhold(awaited, job)
+        while not await awaited.handler.try_resume():
             if request.keeps_waiting:
                 return job
-        child.poll_count = 0
-        return await (self._read_for_waiter(request, child) if request.keeps_waiting else self._read(request))
+        awaited.poll_count = 0
+        return await (self._read_for_waiter(request, awaited) if request.keeps_waiting else self._read(request))
 
-    async def _read_for_waiter(self, request: JobRead, child: Child) -> SentJob | None:
-        """Read a finished child again for a parent that has resumed. If that fails, the parent continues to wait."""
+    async def _read_for_waiter(self, request: JobRead, awaited: AwaitedJob) -> SentJob | None:
+        """Read a finished job again for a handler that has resumed. If that fails, the handler continues to wait."""
         job = await self._read(request)
         if _is_pending(job):
-            child.parent.wait()
+            awaited.handler.wait()
         return job
 
     def _ends_wait(self, request: JobRead, job: SentJob) -> bool:
@@ -125,22 +131,22 @@ class JobWaits:
         return bool(request.index) and job.record is not None and get_index(job, self._clock.mesh_ms()) != request.index
 
     async def _poll(self, request: JobRead) -> SentJob | None:
-        """Read a job once. A parent's first poll is no wait, because its handler may work afterwards."""
-        child = self._find_child(request)
-        if child is None:
+        """Read a job once. A handler's first poll is no wait, because the handler may work afterwards."""
+        awaited = self._find_awaited(request)
+        if awaited is None:
             return await self._read(request)
-        child.poll_count += 1
+        awaited.poll_count += 1
         job = await self._read(request)
         if _is_pending(job):
-            if child.poll_count > 1:
-                await self._get_parents().follow(child)
-            if child.parent.is_requeued:
-                raise ParentRequeuedError
+            if awaited.poll_count > 1:
+                await self._get_handlers().follow(awaited)
+            if awaited.handler.is_requeued:
+                raise HandlerRequeuedError
             return job
-        if not child.parent.is_waiting:
+        if not awaited.handler.is_waiting:
             return job
-        job = self._withhold(child, job)
-        return await self._read_for_waiter(request, child) if await child.parent.try_resume() else job
+        job = self._withhold(awaited, job)
+        return await self._read_for_waiter(request, awaited) if await awaited.handler.try_resume() else job
 
     async def wait_for_cancellation(self, job_id: str, callee: str) -> None:
         """Return once a job that is being submitted has been cancelled."""
@@ -151,21 +157,23 @@ class JobWaits:
                     return
 
     async def try_end_wait(self, request: JobRead) -> bool:
-        """Return whether the job's parent may continue without the outcome. If not, it must ask again."""
-        child = self._find_child(request)
-        if child is None or child.parent.is_aborted:
+        """Return whether the handler may continue without the outcome. If not, it must ask again."""
+        awaited = self._find_awaited(request)
+        if awaited is None or awaited.handler.is_aborted:
             return True
-        child.poll_count = 0  # so that a poll that is still in progress does not start the wait again
-        return await child.parent.try_resume()
+        awaited.poll_count = 0  # so that a poll that is still in progress does not start the wait again
+        awaited.forget()
+        return await awaited.handler.try_resume()
 
     async def open_stream(self, request: JobRead) -> HttpResponse | None:
         """Return a stream of server-sent events, or None if the job is unknown. Raises `StoreUnavailableError`."""
-        request = replace(self._assign_parent(request), needs_record=True)
+        request = replace(self._assign_handler(request), needs_record=True)
         job = await self._read(request)
         if job is None:
-            child = self._find_child(request)
-            while child is not None and child.parent.is_waiting:
-                await child.parent.try_resume()
+            awaited = self._find_awaited(request)
+            while awaited is not None and awaited.handler.is_waiting:
+                await awaited.handler.try_resume()
+            self._forget_unless_pending(request, job)
             return None
         if len(self._event_streams) >= MAX_EVENT_STREAMS:
             return Problem(Code.OVERLOADED, "too many jobs are being streamed: poll instead").as_response()
@@ -184,9 +192,9 @@ class JobWaits:
             with self._notifications.listen(request.job_id, wants_progress=True) as listener:
                 listener.notified.set()  # the job may have changed since it was read
                 while await wait_writable(stream) and job is not None:
-                    child = self._find_child(request)
-                    if job.is_finished and child is not None and not await child.parent.try_resume():
-                        job = self._withhold(child, job)
+                    awaited = self._find_awaited(request)
+                    if job.is_finished and awaited is not None and not await awaited.handler.try_resume():
+                        job = self._withhold(awaited, job)
                         listener.notified.set()
                     event = last_event
                     if job.record is not None:
@@ -196,6 +204,7 @@ class JobWaits:
                         last_event = event
                         keepalive_at = self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
                     if job.is_finished:
+                        self._forget_unless_pending(request, job)
                         stream.end()
                     if job.is_finished or self._is_draining:
                         return
@@ -203,22 +212,22 @@ class JobWaits:
                     job = replace(job, record=None)
                     with suppress(StoreUnavailableError):  # the stream continues when the store is back
                         job = await self._read(request)
-        except ParentRequeuedError:
+        except HandlerRequeuedError:
             return
         finally:
             stream.abort("the job's state is no longer available from this sidecar")  # a new request gets the error
 
     async def _wait_for_change(self, request: JobRead, job: SentJob, listener: JobListener, timeout: float) -> None:
-        """Wait until the unfinished job should be read again. Raises `ParentRequeuedError`."""
+        """Wait until the unfinished job should be read again. Raises `HandlerRequeuedError`."""
         timeout = min(timeout, READ_RETRY_SECONDS if job.record is None else POLL_SECONDS)
-        child = self._find_child(request)
-        if child is None:
+        awaited = self._find_awaited(request)
+        if awaited is None:
             await self._notifications.wait(listener, job.callee, timeout)
             return
-        with child.parent.holding_request():
-            await self._get_parents().follow(child)
-            if child.parent.is_requeued:
-                raise ParentRequeuedError
+        with awaited.handler.holding_request():
+            await self._get_handlers().follow(awaited)
+            if awaited.handler.is_requeued:
+                raise HandlerRequeuedError
             await self._notifications.wait(listener, job.callee, timeout)
 
     async def _read(self, request: JobRead) -> SentJob | None:
@@ -226,29 +235,45 @@ class JobWaits:
         try:
             job = await read(request.job_id)
         except StoreUnavailableError:
-            if (child := self._find_child(request)) is None:
+            if (awaited := self._find_awaited(request)) is None or not awaited.service:
                 raise
-            # Its parent has to wait for Redis, and should free its slot as for a pending child.
-            return SentJob(id=child.id, caller=self._jobs.service, callee=child.service)
-        if job is not None and not job.is_finished and job.record is not None and job.record.parent:
-            self._get_parents().on_pending_child(job.id, job.callee, job.record)
+            # The handler has to wait for Redis, and should free its slot as for a pending job.
+            return SentJob(id=awaited.id, caller=self._jobs.service, callee=awaited.service)
+        if job is None or job.record is None:
+            return job
+        if (awaited := self._find_awaited(request)) is not None and not awaited.service:
+            awaited.handler.add(job.id, job.callee, job.record.major)
+        if job.record.parent and not job.is_finished and not (awaited is not None and awaited.is_child):
+            self._get_handlers().on_pending_child(job.id, job.callee, job.record)
         return job
 
-    def _withhold(self, child: Child, job: SentJob | None) -> SentJob:
-        """Show a child as running, because its parent may not continue yet. This also frees the memory of its result."""
+    def _withhold(self, awaited: AwaitedJob, job: SentJob | None) -> SentJob:
+        """Show a job as running, because its waiter may not continue yet. This also frees the memory of its result."""
         record = JobRecord() if job is None or job.record is None else job.record
-        return SentJob(id=child.id, caller=self._jobs.service, callee=child.service, record=as_running(record))
+        return SentJob(id=awaited.id, caller=self._jobs.service, callee=awaited.service, record=as_running(record))
 
-    def _assign_parent(self, request: JobRead) -> JobRead:
+    def _assign_handler(self, request: JobRead) -> JobRead:
         """Attribute a whole wait to one parent, so that the next wait counts for another that has sent the same job."""
-        child = self._find_child(request)
-        if child is None or request.parent_id:
+        awaited = self._find_awaited(request)
+        if awaited is None or request.attempt_id:
             return request
-        child.poll_count += 1
-        return replace(request, parent_id=child.parent.id)
+        awaited.poll_count += 1
+        return replace(request, attempt_id=awaited.handler.attempt_id)
 
-    def _find_child(self, request: JobRead) -> Child | None:
-        return self._get_parents().find_child(request.job_id, request.parent_id)
+    def _find_awaited(self, request: JobRead) -> AwaitedJob | None:
+        """Return the job as the handler that makes the request awaits it, or None if the client is no such handler."""
+        handlers = self._get_handlers()
+        if request.attempt_id:
+            handler = handlers.find(request.attempt_id)
+        elif request.parent_id:
+            handler = handlers.find_by_job(request.parent_id)
+        else:
+            return handlers.find_child(request.job_id)
+        return None if handler is None else handler.track(request.job_id)
+
+    def _forget_unless_pending(self, request: JobRead, job: SentJob | None) -> None:
+        if not _is_pending(job) and (awaited := self._find_awaited(request)) is not None:
+            awaited.forget()
 
 
 def _is_pending(job: SentJob | None) -> bool:

@@ -87,6 +87,7 @@ class DeliveryHandle:
         "_on_inactive",
         "_settled",
         "abort",
+        "attempt_id",
         "attempt_key",
         "delivery",
         "fingerprint",
@@ -130,8 +131,10 @@ class DeliveryHandle:
         """Whether the message was redelivered or restarted since it last ran here (see `ordering.retries`)."""
         self.abort: Callable[[], object] = noop
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
+        self.attempt_id = ""
+        """The `Meshq-Attempt-Id` of a durable message, from when it is sent to the app until it releases its slot."""
         self.timeout: AttemptTimeout | None = None
-        """Set once progress or a wait for children has extended the running attempt's timeout."""
+        """Set once progress or a wait for jobs has extended the running attempt's timeout."""
 
     def activate(self) -> None:
         """Keep the consumer from requeueing the message, because it now goes to the app or is being settled."""

@@ -1,6 +1,8 @@
-"""Makes a job that has `Meshq-Parent` the child of the job that this instance is running.
+"""Links a job to the running handler that sends it.
 
-The child inherits the parent's labels, and is cancelled with the parent. `waiting_handlers` tracks when the parent waits for it.
+A job that has `Meshq-Parent` becomes the child of that job: it inherits the parent's labels, is one level deeper, and is
+cancelled with the parent. A unique job gets only the labels and the depth, because it also does the work of the jobs that it
+has replaced. `waiting_handlers` tracks when a handler waits for a job, as during a submission with `wait=N`.
 
 A job with an idempotency key keeps its ID when it is sent again, so a *submission* token tells the sends apart. A
 child's token is derived from its parent, which lets a retried parent recognize a child that has already failed.
@@ -17,17 +19,19 @@ from msgspec.structs import replace
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http.messages import HttpResponse
 from meshq.core.jobs.labels import inherit_labels
+from meshq.core.jobs.limits import get_depth
 from meshq.core.jobs.record import JobState, derive_child_submission, is_same_run
 from meshq.core.names import parse_topic
-from meshq.core.protocol.message import Lineage
+from meshq.core.protocol.call import JobOptions
+from meshq.core.protocol.message import Lineage, Request
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq_sidecar.inbound.jobs.tracker import ChildKey, TrackedJob
-from meshq_sidecar.inbound.jobs.waiting_handlers import Child, parent_requeued_response
+from meshq_sidecar.inbound.jobs.waiting_handlers import AwaitedJob, handler_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
 
 FOLLOW_INTERVAL_SECONDS = 0.5
-"""How often a held submission keeps its parent's timeout paused, and checks whether a drain has stranded the child."""
+"""How often a held submission keeps its handler's timeout paused, and checks whether a drain has stranded the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,47 +45,53 @@ class AdoptChildren:
 
     def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
         options = message.call.job
-        if options is None or not options.parent:
+        if options is None or not (options.parent or options.wait_seconds):
             return inner(message)
+        sender = self._find_sender(options.parent) if options.parent else None
+        if sender is not None and not options.unique_key:
+            child = _adopt(message, options, sender.message.request)
+            send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
+            awaited = self._track(sender.message.handle.attempt_id, child, is_child=True)
+            response = send(inner, child, sender)
+        else:
+            message = _detach(message, options, None if sender is None else sender.message.request)
+            attempt_id = options.attempt_id if sender is None else sender.message.handle.attempt_id
+            response = inner(message)
+            awaited = self._track(attempt_id, message) if options.wait_seconds else None
+        return self._wait(awaited, response) if awaited is not None and options.wait_seconds else response
+
+    def _find_sender(self, message_id: str) -> TrackedJob | None:
+        """Return the running job that `Meshq-Parent` names, or None if that is a call or an event.
+
+        Raises:
+            ProblemError: The app is not handling such a message.
+        """
         receiver = self.get_receiver()
-        if not receiver.awaits_response(options.parent):
+        if not receiver.awaits_response(message_id):
             raise problem_error(
                 Code.DENIED,
-                f"Meshq-Parent: this instance is not handling a job with the ID {options.parent}. "
+                f"Meshq-Parent: this instance is not handling a job with the ID {message_id}. "
                 "It may have finished, timed out or been cancelled",
             )
-        parent = receiver.jobs.find_running(options.parent)
-        if parent is None:  # the ID is that of a call or an event, so send an ordinary job
-            call = replace(message.call, job=options._replace(parent=""))
-            return inner(replace(message, call=call))
-        parent_request = parent.message.request
-        with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
-            labels = inherit_labels(parent_request.durable_options.labels, options.labels)
-        parent_lineage = parent_request.durable_options.lineage or Lineage(parent="", root=parent_request.id, depth=0)
-        child = replace(
-            message,
-            call=replace(message.call, job=options._replace(labels=labels)),
-            submission=derive_child_submission(parent_request, message.submission) if message.submission else "",
-            lineage=Lineage(parent=parent_request.id, root=parent_lineage.root, depth=parent_lineage.depth + 1),
-        )
-        send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
-        _, major = parse_topic(child.route.topic)
-        tracked = receiver.parents.add_child(parent.message.handle, child.id, child.call.address.service, major)
-        response = send(inner, child, parent)
-        return self._wait(tracked, response) if options.wait_seconds else response
+        return receiver.jobs.find_running(message_id)
 
-    async def _wait(self, child: Child, sending: Awaitable[HttpResponse]) -> HttpResponse:
-        """Let the parent wait during a send with `wait=N`, and return the response once it has resumed."""
+    def _track(self, attempt_id: str, job: OutboundCall, *, is_child: bool = False) -> AwaitedJob | None:
+        handler = self.get_receiver().waiting_handlers.find(attempt_id)
+        _, major = parse_topic(job.route.topic)
+        return None if handler is None else handler.add(job.id, job.call.address.service, major, is_child=is_child)
+
+    async def _wait(self, job: AwaitedJob, sending: Awaitable[HttpResponse]) -> HttpResponse:
+        """Let the handler wait during a send with `wait=N`, and return the response once it has resumed."""
         response = asyncio.ensure_future(sending)
         try:
             while not response.done():
-                await self.get_receiver().parents.follow(child)
-                with child.parent.holding_request():
+                await self.get_receiver().waiting_handlers.follow(job)
+                with job.handler.holding_request():
                     await asyncio.wait([response], timeout=FOLLOW_INTERVAL_SECONDS)
-                if child.parent.is_requeued and not response.done():
-                    return parent_requeued_response()
-            while child.parent.is_waiting:
-                await child.parent.try_resume()
+                if job.handler.is_requeued and not response.done():
+                    return handler_requeued_response()
+            while job.handler.is_waiting:
+                await job.handler.try_resume()
         except asyncio.CancelledError:
             has_response = response.done() and not response.cancelled() and response.exception() is None
             if has_response and (stream := response.result().stream) is not None:
@@ -89,6 +99,7 @@ class AdoptChildren:
             raise
         finally:
             response.cancel()
+            job.forget()
         return response.result()
 
     async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> HttpResponse:
@@ -122,3 +133,26 @@ class AdoptChildren:
             return response
 
         return finish_sending()
+
+
+def _adopt(message: OutboundCall, options: JobOptions, parent: Request) -> OutboundCall:
+    lineage = parent.durable_options.lineage
+    root = parent.id if lineage is None else lineage.root
+    return replace(
+        message,
+        call=replace(message.call, job=_inherit_labels(options, parent)),
+        submission=derive_child_submission(parent, message.submission) if message.submission else "",
+        lineage=Lineage(parent=parent.id, root=root, depth=get_depth(parent) + 1),
+    )
+
+
+def _detach(message: OutboundCall, options: JobOptions, sender: Request | None) -> OutboundCall:
+    """Return a job that is no child. `sender` is the running job from which it inherits, if any."""
+    if sender is not None:
+        options = _inherit_labels(options, sender)._replace(depth=get_depth(sender) + 1)
+    return replace(message, call=replace(message.call, job=options._replace(parent="")))
+
+
+def _inherit_labels(options: JobOptions, parent: Request) -> JobOptions:
+    with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
+        return options._replace(labels=inherit_labels(parent.durable_options.labels, options.labels))

@@ -1,10 +1,12 @@
-"""Tracks whether each running job that has sent children is working or waiting for them.
+"""Tracks whether the handler of a job or an event is working or waiting for jobs.
 
-A parent waits once it follows a pending child. It is then *parked*: it frees its slot, lends its permits to more deeply
-nested jobs, and its timeout stops. Otherwise parents could keep their own children from starting.
+A handler waits once it follows a pending job. It is then *parked*: it frees its slot, lends its permits to more deeply
+nested jobs, and its timeout stops. Otherwise handlers could keep the jobs that they wait for from starting.
 
-The sidecar cannot suspend a handler, but it can withhold what the handler is waiting for. So a parent gets a child's
+The sidecar cannot suspend a handler, but it can withhold what the handler is waiting for. So a handler gets a job's
 outcome only after it has resumed, with its permits and a slot.
+
+A request names its handler with `Meshq-Attempt-Id`, because the subscriptions of one event share its message ID.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ from dataclasses import dataclass
 
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.http.messages import HttpResponse, problem_response
-from meshq.core.jobs.record import JobRecord, JobState
+from meshq.core.jobs.record import NO_MAJOR, JobRecord, JobState
 from meshq.core.jobs.result_room import REMEDIES, BlockedParent, HeldRoom
 from meshq.core.jobs.timeline import is_waiting_for_children
 from meshq.core.jobs.updates import JobReply, Keep
@@ -26,15 +28,16 @@ from meshq.messaging.jobs.history_writer import JobRef, update_jobs
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.jobs.limits.layer import JobLimiter
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
 MAX_RESUME_SECONDS = 5.0
-"""How long a request is held while its parent waits for its permits and a slot."""
+"""How long a request is held while its handler waits for its permits and a slot."""
 REACTION_SECONDS = 0.02
-"""How long a resumed parent has to cancel its requests for other children. If any remains, it waits again."""
+"""How long a resumed handler has to cancel its requests for other jobs. If any remains, it waits again."""
 PERMIT_POLL_SECONDS = 0.25
+BORROW_SECONDS = 2.0
+"""The time within which a job that can borrow a lent permit has started."""
 MAX_EXTENSION_INTERVAL_SECONDS = 60.0
 BLOCKED_INTERVAL_SECONDS = 5.0
 """How often a parent whose children wait for quota looks for a deadlock."""
@@ -43,92 +46,103 @@ MIN_DEADLOCK_SECONDS = 3 * BLOCKED_INTERVAL_SECONDS
 
 
 @dataclass(slots=True)
-class Child:
-    """A job that a running job has sent to the major version `major` of `service`."""
+class AwaitedJob:
+    """A handler's child, or any other job whose outcome the handler has asked for and not got yet."""
 
-    parent: Parent
+    handler: WaitingHandler
     id: str
-    service: str
-    major: int
+    service: str = ""
+    """The service that runs it; "" until the job has been read."""
+    major: int = NO_MAJOR
+    is_child: bool = False
+    was_followed: bool = False
+    """Whether the handler has waited for it. Its result must then last until the handler has resumed."""
     poll_count: int = 0
-    """The requests for its status since it was sent, or since the parent last abandoned its wait."""
+    """The requests for its status since it was sent, or since the handler last abandoned its wait."""
+
+    def forget(self) -> None:
+        """Stop tracking a job that the handler no longer waits for. A child stays, because its result is kept."""
+        if not self.is_child:
+            self.handler.jobs.pop(self.id, None)
 
 
-class Parents:
-    """The running jobs that have sent or polled children in their current attempt."""
+class WaitingHandlers:
+    """The running attempts that have sent children or read jobs."""
 
     def __init__(self, context: InboundContext, jobs: JobTracker, limiter: JobLimiter) -> None:
         self._context = context
         self._jobs = jobs
         self._limiter = limiter
-        self._parents: dict[DeliveryHandle, Parent] = {}
+        self._handlers: dict[str, WaitingHandler] = {}
+        """By attempt ID."""
         self._snapshot = EMPTY_SNAPSHOT
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
 
-    def add_child(self, handle: DeliveryHandle, job_id: str, service: str, major: int) -> Child:
-        """Register a child of the running job that has `handle`."""
-        if handle not in self._parents:
-            slot = next(slot for slot in self._context.admission.list_running() if slot.message.handle is handle)
-            self._parents[handle] = Parent(self._context, self._jobs, self._limiter, slot)
-            slot.on_release = lambda: self._parents.pop(handle).close()
-        parent = self._parents[handle]
-        return parent.children.setdefault(job_id, Child(parent, job_id, service, major))
+    def find(self, attempt_id: str) -> WaitingHandler | None:
+        """Return the handler of the attempt with this ID, unless that has ended."""
+        if attempt_id and attempt_id not in self._handlers:
+            for slot in self._context.admission.list_running():
+                if slot.message.handle.attempt_id == attempt_id:
+                    self._handlers[attempt_id] = WaitingHandler(self._context, self._jobs, self._limiter, slot)
+                    slot.on_release = lambda: self._handlers.pop(attempt_id).close()
+        return self._handlers.get(attempt_id)
+
+    def find_by_job(self, job_id: str) -> WaitingHandler | None:
+        """Return the handler of the job with this ID, if that is running here."""
+        for slot in self._context.admission.list_running():
+            message = slot.message
+            if message.request.id == job_id and message.source.holds_jobs and message.handle.attempt_id:
+                return self.find(message.handle.attempt_id)
+        return None
+
+    def find_child(self, job_id: str) -> AwaitedJob | None:
+        """Return the child with this ID, for a request that names no handler.
+
+        Several parents can send one job, by using the same idempotency key. Such requests count for each of them in turn,
+        so that none keeps its slot for ever.
+        """
+        jobs = [handler.jobs[job_id] for handler in self._handlers.values() if job_id in handler.jobs]
+        return min((job for job in jobs if job.is_child), key=lambda job: job.poll_count, default=None)
 
     def on_pending_child(self, job_id: str, service: str, record: JobRecord) -> None:
         """Register a polled child that an earlier attempt has sent, if its parent is running here."""
-        if self.find_child(job_id, record.parent) is not None:
+        parent = self.find_by_job(record.parent)
+        if parent is not None and not parent.track(job_id).is_child:
+            parent.add(job_id, service, record.major, is_child=True).poll_count = 1
+
+    async def follow(self, job: AwaitedJob) -> None:
+        """Start or continue the wait for a pending job. Requeue the handler if it would hold up a drain in vain."""
+        job.was_followed = True
+        job.handler.wait()
+        if job.service != self._context.identity.service:
             return
-        job = self._jobs.find_running(record.parent)
-        if job is None:
-            return
-        handle = job.message.handle
-        if any(slot.message.handle is handle for slot in self._context.admission.list_running()):
-            child = self.add_child(handle, job_id, service, record.major)
-            child.poll_count = 1
+        with suppress(StoreUnavailableError):
+            if not job.is_child:
+                await job.handler.make_way_for(job)
+            if self._context.admission.is_draining and await self._is_stranded(job):
+                job.handler.requeue()
 
-    def find_child(self, job_id: str, parent_id: str) -> Child | None:
-        """Return the child with this ID, of the given parent or, if `parent_id` is empty, of any.
-
-        Several parents can send one job, by using the same idempotency key. Unattributed requests count for each of them
-        in turn, so that none keeps its slot for ever.
-        """
-        children = [
-            parent.children[job_id]
-            for parent in self._parents.values()
-            if job_id in parent.children and parent_id in ("", parent.id)
-        ]
-        return min(children, key=lambda child: child.poll_count, default=None)
-
-    async def follow(self, child: Child) -> None:
-        """Start or continue the wait for a pending child. Requeue the parent if it would hold up a drain in vain."""
-        child.parent.wait()
-        if self._context.admission.is_draining and await self._is_stranded(child):
-            child.parent.requeue()
-
-    async def _is_stranded(self, child: Child) -> bool:
-        """Return whether the child has yet to start, and only this draining instance could have run it."""
+    async def _is_stranded(self, job: AwaitedJob) -> bool:
+        """Return whether a job of this service has yet to start, and only this draining instance could have run it."""
         identity = self._context.identity
-        if child.service != identity.service:
-            return False
         service = self._snapshot.services.get(identity.service)
-        instances = () if service is None else service.get_instances(child.major)
+        instances = () if service is None else service.get_instances(job.major)
         if any(sibling.state is InstanceState.READY and sibling.id != identity.instance for sibling in instances):
             return False
-        try:
-            record = await self._context.store.get_job(child.service, identity.service, child.id)
-        except StoreUnavailableError:
-            return False
+        record = await self._context.store.get_job(job.service, identity.service, job.id)
         return record is None or not (record.is_finished or record.lease_until_ms > self._context.clock.mesh_ms())
 
 
-class Parent:
-    """One attempt of a job, from its first child until it releases `slot`."""
+class WaitingHandler:
+    """One attempt of a job or an event, from its first `AwaitedJob` until it releases `slot`."""
 
     def __init__(self, context: InboundContext, jobs: JobTracker, limiter: JobLimiter, slot: Slot) -> None:
         self.id = slot.message.request.id
-        self.children: dict[str, Child] = {}
+        self.attempt_id = slot.message.handle.attempt_id
+        self.jobs: dict[str, AwaitedJob] = {}
+        slot.awaited_ids = self.jobs.keys()
         self.is_waiting = False
         self.is_requeued = False
         self._context = context
@@ -144,8 +158,19 @@ class Parent:
 
     @property
     def is_aborted(self) -> bool:
-        """Whether the job was cancelled or requeued or has timed out, and the app has yet to stop."""
-        return self._context.app_client.is_cancelled(self.id)
+        """Whether the attempt was cancelled or requeued or has timed out, and the app has yet to stop."""
+        return self._context.app_client.is_aborted(self._handle)
+
+    def track(self, job_id: str) -> AwaitedJob:
+        return self.jobs.setdefault(job_id, AwaitedJob(self, job_id))
+
+    def add(self, job_id: str, service: str, major: int, *, is_child: bool = False) -> AwaitedJob:
+        """Track a job whose destination is known."""
+        job = self.track(job_id)
+        job.service = service
+        job.major = major
+        job.is_child |= is_child
+        return job
 
     def close(self) -> None:
         self._is_closed = True
@@ -154,7 +179,7 @@ class Parent:
             self._extender.cancel()
         # These reference cycles would keep the message's memory reserved until the next garbage collection.
         self._extender = None
-        self.children.clear()
+        self.jobs.clear()
 
     def wait(self) -> None:
         """Start or continue waiting."""
@@ -166,23 +191,37 @@ class Parent:
         if not self.is_waiting:
             self.is_waiting = True
             self._limiter.lend(self._handle)
-            # The job only keeps a request open, so admission and the autoscaler treat it like a streamed response.
+            # The handler only keeps a request open, so admission and the autoscaler treat it like a streamed response.
             context.add_open_stream(self._slot.message.source.topic)
         if not self._resume_lock.locked():  # otherwise it may just have been granted a slot
             context.admission.park(self._slot)
         if self._extender is None:
-            self._extender = context.tasks.start(self._extend_results(), "keep the results of child jobs")
+            self._extender = context.tasks.start(self._extend_results(), "keep the results of awaited jobs")
+
+    async def make_way_for(self, job: AwaitedJob) -> None:
+        """Lend the permits to every job if this one needs them, and seems not to be deep enough to borrow them.
+
+        Raises:
+            StoreUnavailableError: The job's record is unavailable.
+        """
+        context = self._context
+        now = context.clock.monotonic()
+        has_waited = now - context.admission.parked.get(self._slot, now) >= BORROW_SECONDS
+        if has_waited and self._limiter.lends_only_to_deeper_jobs(self._handle):
+            record = await context.store.get_job(job.service, context.identity.service, job.id)
+            if record is not None and record.is_limited:
+                self._limiter.lend_to_all_if_needed(self._handle, record)
 
     @contextmanager
     def holding_request(self) -> Iterator[None]:
-        """Count a request that is being held for a pending child."""
+        """Count a request that is being held for a pending job."""
         self._held_request_count += 1
         try:
             yield
         finally:
             self._held_request_count -= 1
 
-    def _wait_for_other_children(self) -> None:
+    def _wait_for_other_jobs(self) -> None:
         if self._held_request_count:
             self.wait()
         self._slot.is_reacting = False
@@ -209,7 +248,7 @@ class Parent:
                 else:
                     self._end_wait()
                     self._slot.is_reacting = self._held_request_count > 0
-                    asyncio.get_running_loop().call_later(REACTION_SECONDS, self._wait_for_other_children)
+                    asyncio.get_running_loop().call_later(REACTION_SECONDS, self._wait_for_other_jobs)
 
     def _end_wait(self) -> None:
         if self.is_waiting:
@@ -218,19 +257,20 @@ class Parent:
             self._context.remove_open_stream(self._slot.message.source.topic)
 
     def requeue(self) -> None:
-        """Abort a waiting handler. Unless it has failed, the job then returns to its queue, and uses no attempt."""
+        """Abort a waiting handler. Unless it has failed, its message then returns to its queue, and uses no attempt."""
         if self.is_waiting:
             self.is_requeued = True
             self._handle.abort()
 
     async def _extend_results(self) -> None:
-        """Keep the children's results while the job runs, and fail it if they leave no room for the remaining ones."""
+        """Keep the awaited jobs' results, and fail a parent if they leave no room for the remaining ones."""
         context = self._context
         keep = Keep(result_ttl_ms=context.result_ttl_ms)
         max_seconds = min(context.result_ttl_ms / 3000 or math.inf, MAX_EXTENSION_INTERVAL_SECONDS)
         seconds = BLOCKED_INTERVAL_SECONDS
         while True:
-            children = [JobRef(child.id, child.service, context.identity.service) for child in self.children.values()]
+            kept = [job for job in self.jobs.values() if job.is_child or (job.was_followed and job.service)]
+            children = [JobRef(job.id, job.service, context.identity.service) for job in kept]
             with suppress(StoreUnavailableError):
                 blocked = self._describe_block(children, await update_jobs(context.store, children, keep))
                 must_fail = blocked and await context.store.report_blocked_parent(
@@ -277,7 +317,7 @@ class Parent:
             self.requeue()
 
 
-def parent_requeued_response() -> HttpResponse:
+def handler_requeued_response() -> HttpResponse:
     """Return the error that ends the wait of a handler that has not noticed its closed connection."""
-    detail = "the parent job's attempt has been aborted, because the child cannot run: see the parent's status"
+    detail = "the waiting handler's attempt has been aborted, because the job that it waits for cannot run: return from the handler"
     return problem_response(410, "Gone", detail)

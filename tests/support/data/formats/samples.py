@@ -83,6 +83,7 @@ JOB = Request(
         result_ttl_ms=120_000,
         labels=",tenant=acme,",
         lineage=Lineage(parent="parent", root="root", depth=2),
+        depth=3,
         held=Held(queue="meshq.orders.v1.work", priority=5, reservation="reservation"),
         scheduled_ms=NOW_MS + 3,
         arrival=Arrival(queue="meshq.orders.v2.work", at_ms=NOW_MS + 4),

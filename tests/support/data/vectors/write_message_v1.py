@@ -143,6 +143,7 @@ VALID: dict[str, list[Record]] = {
         DURABLE_REQUEST.with_delivery(arrival=Arrival(queue="meshq.ocr.v1.work", at_ms=1_800_000_000_000))
     ],
     "job: deferred": [DURABLE_REQUEST.with_delivery(deferrals=2, first_deferred_ms=1_800_000_000_000)],
+    "job: unique, with its sender's depth": [DURABLE_REQUEST.with_delivery(depth=2)],
     "job: stored body": [replace(DURABLE_REQUEST, body=None).with_delivery(blob=BLOB)],
     "event: ordered": [EVENT],
     "event: copied from its log": [EVENT.with_delivery(replay_ms=1_700_000_000_002)],

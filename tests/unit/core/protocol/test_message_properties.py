@@ -82,6 +82,7 @@ durable_options = st.builds(
     callback=optional_paths,
     reply_copy_to=short_tokens,
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
+    depth=numbers,
     lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
     held=st.none()
     | st.builds(Held, queue=short_tokens, priority=st.none() | st.integers(0, 255), reservation=short_tokens),

@@ -138,6 +138,17 @@ local function is_fully_reserved(entry)
   return #entry.bucket[RESERVATIONS] >= math.min(MAX_CONCURRENCY, MAX_RESERVED_MS / entry.interval)
 end
 
+-- A permit with a negative depth belongs to a job that waits for one that is no deeper. The ancestors of the waiting job
+-- have lent their permits too, and must not block the awaited one either.
+local function is_lent_to_all(bucket)
+  for _, permit in pairs(bucket[PERMITS]) do
+    if permit[STATE] == 'lent' and permit[DEPTH] < 0 then
+      return true
+    end
+  end
+  return false
+end
+
 local function get_wait(action, entry, own_permit, depth)
   local bucket = entry.bucket
   if entry.concurrency == 0 then
@@ -157,12 +168,13 @@ local function get_wait(action, entry, own_permit, depth)
   if action == 'reserve' or must_give_way(action, bucket) then
     used = #bucket[RESERVATIONS]
   end
+  local borrower_depth = is_lent_to_all(bucket) and math.huge or depth
   for name, permit in pairs(bucket[PERMITS]) do
     if action == 'resume' then
       if permit[STATE] == 'working' and name ~= own_permit then
         used = used + 1
       end
-    elseif permit[STATE] ~= 'lent' or permit[DEPTH] >= depth then
+    elseif permit[STATE] ~= 'lent' or permit[DEPTH] >= borrower_depth then
       used = used + 1
     end
   end
@@ -255,7 +267,7 @@ local function use_concurrency(action, bucket, name, depth, reservation, is_refu
     return true
   elseif action == 'lend' then
     bucket[PERMITS][name] = {'lent', depth, expires, taken}
-    return previous and previous[STATE] ~= 'lent'
+    return previous and (previous[STATE] ~= 'lent' or previous[DEPTH] > depth)
   elseif is_refused then
     if action == 'resume' then
       bucket[PERMITS][name] = {'resuming', depth, expires, taken}

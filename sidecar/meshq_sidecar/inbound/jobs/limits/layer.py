@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
 from meshq.core.http.messages import RequestFailure
 from meshq.core.jobs.limits import (
+    BELOW_ALL_DEPTHS,
     PERMIT_LEASE_MS,
     SLOT_DESCRIPTION,
     Allowance,
@@ -30,6 +31,7 @@ from meshq.core.jobs.limits import (
     find_allowances,
     get_depth,
 )
+from meshq.core.jobs.record import JobRecord
 from meshq.core.protocol import frames
 from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import encode
@@ -68,7 +70,7 @@ class _Permit:
 
 
 class JobLimiter:
-    """The layers `return_reservation`, `check_record` and `enforce`, and those for a job that lacks a slot."""
+    """The layers `return_reservation`, `check_record`, `limit_parked` and `enforce`, and those for a job that lacks a slot."""
 
     def __init__(self, context: InboundContext, jobs: JobTracker, dispatcher: DispatcherElection) -> None:
         self._context = context
@@ -123,7 +125,7 @@ class JobLimiter:
 
     def limit_parked(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Defer a job or an event while too many like it wait for jobs (see `admission.parking`)."""
-        if self._context.admission.is_parking_full(message.request):
+        if self._context.admission.is_parking_full(message):
             return self._back_off(message, reason="the number of handlers that wait for jobs (MESHQ_APP_MAX_OPEN)")
         return inner(message)
 
@@ -204,10 +206,22 @@ class JobLimiter:
     # --- the permits of running jobs ----------------------------------------------------------------------------------
 
     def lend(self, handle: DeliveryHandle) -> None:
-        """Let more deeply nested jobs use the permits of a job that waits for a child."""
+        """Let more deeply nested jobs use the permits of a job that waits for another."""
         permit = self._permits.get(handle)
         if permit is not None and permit.action is not AllowanceAction.LEND:
             permit.action = AllowanceAction.LEND
+            self._write_in_background(permit)
+
+    def lends_only_to_deeper_jobs(self, handle: DeliveryHandle) -> bool:
+        permit = self._permits.get(handle)
+        return permit is not None and permit.depth != BELOW_ALL_DEPTHS
+
+    def lend_to_all_if_needed(self, handle: DeliveryHandle, awaited: JobRecord) -> None:
+        """If the job `awaited` needs one of this attempt's permits, let every job use them whenever they are lent."""
+        permit = self._permits.get(handle)
+        needed = find_allowances(self._context.policy.limits, awaited.path.encode("latin-1", "replace"), awaited.labels)
+        if permit is not None and {item.name for item in needed} & {item.name for item in permit.allowances}:
+            permit.depth = BELOW_ALL_DEPTHS
             self._write_in_background(permit)
 
     async def try_resume(self, handle: DeliveryHandle) -> bool:
@@ -281,8 +295,9 @@ class JobLimiter:
             return False
         permit.was_relayed = True
         service = self._context.identity.service
+        depth = max(0, permit.depth)  # a frame cannot carry `BELOW_ALL_DEPTHS`
         frame = frames.Permit(
-            service=service, id=permit.id, action=permit.action.value, allowances=allowances, depth=permit.depth
+            service=service, id=permit.id, action=permit.action.value, allowances=allowances, depth=depth
         )
         publication = Publication(
             exchange=CALLS_EXCHANGE,

@@ -85,6 +85,7 @@ async def test_job_is_delivered_and_response_becomes_its_result(harness: Harness
     assert {name: value for name, value in request.headers.items() if name.startswith("meshq-")} == {
         "meshq-message-id": call_id,
         "meshq-attempt": "1",
+        "meshq-attempt-id": request.headers["Meshq-Attempt-Id"],
         "meshq-topic": "orders.v1",
         "meshq-caller": "checkout",
         "meshq-durable": "1",

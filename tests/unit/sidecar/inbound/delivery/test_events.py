@@ -50,6 +50,7 @@ async def test_event_is_posted_to_subscription_path(harness: Harness) -> None:
     assert {name: value for name, value in request.headers.items() if name.startswith("meshq-")} == {
         "meshq-message-id": accepted.json()["id"],
         "meshq-attempt": "1",
+        "meshq-attempt-id": request.headers["Meshq-Attempt-Id"],
         "meshq-durable": "1",
         "meshq-topic": "payments.settled.v1",
         "meshq-caller": "payments",

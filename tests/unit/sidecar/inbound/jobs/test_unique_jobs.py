@@ -180,6 +180,19 @@ async def test_replacement_cancels_the_children_of_a_job_that_waits_for_its_retr
     assert (await search.job(child_id))["state"] == "cancelled"
 
 
+async def test_unique_job_inherits_labels_but_outlives_its_cancelled_sender(harness: Harness) -> None:
+    search = await harness.start("search", MESHQ_APP_CONCURRENCY="2")
+    sender_ids = [await search.send("search", headers={"Meshq-Label": "tenant=acme, step=edit"}) for _ in range(2)]
+    await search.app.next_requests(2)
+    headers = DEBOUNCED | {"Meshq-Label": "step=index"}
+    first, second = [await reindex(search, 1, headers | {"Meshq-Parent": job_id}) for job_id in sender_ids]
+    await search.api(f"DELETE /v1/jobs/{sender_ids[1]}")
+    request = await search.app.next_request()
+
+    assert (request.id, request.headers["Meshq-Job-Labels"]) == (second, '{"tenant": "acme", "step": "index"}')
+    assert ((await search.job(first))["replacedBy"], (await search.job(second))["parent"]) == (second, None)
+
+
 async def test_rejected_submission_replaces_nothing(harness: Harness) -> None:
     search, front = await start_pods(harness)
     await reindex(front, 1, DEBOUNCED)
@@ -225,7 +238,6 @@ async def test_only_the_job_that_runs_invokes_its_callback(harness: Harness) -> 
     [
         ("call/search/", {}),
         ("call/search/", {"Meshq-Async": "1", "Idempotency-Key": "a"}),
-        ("call/search/", {"Meshq-Async": "1", "Meshq-Parent": "a" * 48}),
         ("call/search/", {"Meshq-Async": "1", "Meshq-Unique-Key": "x" * 201}),
     ],
 )
