@@ -58,6 +58,7 @@ async def test_job_result_is_stored_and_posted_to_the_callback_path(harness: Har
         "content-length": "4",
         "meshq-message-id": f"{call_id}-callback",
         "meshq-attempt": "1",
+        "meshq-attempt-id": callback.headers["Meshq-Attempt-Id"],
         "meshq-durable": "1",
         "meshq-topic": "checkout.v1",
         "meshq-caller-claimed" if user else "meshq-caller": "orders",
