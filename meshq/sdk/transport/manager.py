@@ -11,6 +11,7 @@ import os
 import random
 import sys
 import types
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from contextvars import Context
@@ -187,6 +188,8 @@ class Transport:
         """The connection that `_connection` replaced. It stays open because a draining sidecar may still respond on it.
         """
         self._connect_lock = asyncio.Lock()
+        self._open_turns: deque[asyncio.Event] = deque()
+        """One event for each caller of `open`, in order of arrival. The first caller connects."""
         self._closing_event = asyncio.Event()
         self.submissions = Submissions(self._closing_event)
         self._should_warn_on_slow_connect = True
@@ -219,6 +222,8 @@ class Transport:
     async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         """Send a request to the sidecar and return its response, connecting first if necessary.
 
+        No request overtakes an earlier one that has waited for the connection.
+
         Args:
             request: The request to send.
             timeout: Time limit in seconds, including any wait for the sidecar to become reachable.
@@ -232,7 +237,9 @@ class Transport:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while True:
-            connection = self.connection or await self.open(deadline - loop.time())
+            connection = self.connection
+            if connection is None or self._open_turns:
+                connection = await self.open(deadline - loop.time())
             try:
                 return await connection.request(request, max(0.0, deadline - loop.time()), upload)
             except RequestNotSentError as error:
@@ -243,21 +250,37 @@ class Transport:
                 # The connection closed before the request was sent, so it is safe to reconnect and try again.
 
     async def open(self, timeout: float = math.inf) -> SidecarConnection:
-        """Return an open connection to the sidecar, connecting if necessary.
+        """Return an open connection to the sidecar, connecting if necessary. Callers get it in order of arrival.
 
         Raises:
             MeshError: No sidecar was reachable within `timeout` seconds or MESHQ_HEALTH_TIMEOUT, whichever is shorter;
                 the sidecar rejected the link; or this transport was closed.
         """
         effective_timeout = min(timeout, self._address.health_timeout)
+        turn = asyncio.Event()
+        self._open_turns.append(turn)
         try:
-            async with asyncio.timeout(effective_timeout), self._connect_lock:
-                if self.connection is None:
-                    await self._reconnect()
-                assert self._connection is not None
-                return self._connection
+            async with asyncio.timeout(effective_timeout):
+                if len(self._open_turns) > 1:
+                    # With an open connection, the earlier callers have been woken, and only need to run first.
+                    await (turn.wait() if self.connection is None else asyncio.sleep(0))
+                return await self._connect()
         except TimeoutError:
             raise no_sidecar_error(self._address.url, effective_timeout, self._last_error) from None
+        finally:
+            self._open_turns.remove(turn)
+            if self._open_turns:  # if this caller has failed to connect, the next one tries
+                self._open_turns[0].set()
+
+    async def _connect(self) -> SidecarConnection:
+        async with self._connect_lock:
+            if self.connection is None:
+                await self._reconnect()
+                # Wake all together. At one caller per loop iteration, a busy app's new requests would never stop queueing.
+                for turn in self._open_turns:
+                    turn.set()
+            assert self._connection is not None
+            return self._connection
 
     async def _reconnect(self) -> None:
         if self._connection is not None:

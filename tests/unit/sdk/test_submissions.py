@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from meshq import MeshError
+from meshq import MeshError, Service
 from meshq.sdk.transport import submissions
 from meshq.sdk.transport.upload import Upload
+from meshq.testing import TestMesh
 from tests.support.harness import Harness
 
 
@@ -123,3 +124,15 @@ async def test_several_large_uploads_do_not_delay_the_next_job(tmp_path: Path, m
         for _ in range(10):  # a wait would raise `CallTimeout`
             submission = await uploads.enter_async_context(turns.take_turn("videos", {"deadline": time.time()}))
             submission.count_body(Upload(video))
+
+
+async def test_jobs_that_wait_for_the_first_connection_are_not_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(submissions, "MAX_SUBMISSIONS", 32)
+    monkeypatch.setattr("meshq.messaging.durable.send.MAX_PENDING_MESSAGES", 32)
+    async with TestMesh() as mesh:
+        await mesh.serve(Service("search"))
+        shop = mesh.client("shop")
+
+        await asyncio.gather(*(shop.send("search", "POST /", number, delay="1h") for number in range(40)))
+
+        assert [message.body for message in mesh.sent("search")] == list(range(40))
