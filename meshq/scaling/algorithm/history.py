@@ -84,6 +84,8 @@ class ScaleUpTrial:
     """The slots of all ready replicas before the scale-up."""
     throughput_before: float
     """Throughput before the scale-up, in messages per second."""
+    busy_seconds: float | None = None
+    """The `Sample.busy_seconds` at `ready_at`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ trial:
 3. If the gain is too small, `saturated_until` is set, and the recommender adds no replicas before that time.
 
 An empty queue ends both the trial and the saturation. So does a new outlier, because a broken replica adds no throughput
-either.
+either. A trial has no verdict if long messages, which have yet to complete, have taken the slots meanwhile.
 """
 
 import math
@@ -25,6 +25,8 @@ MIN_THROUGHPUT_GAIN_FRACTION = 0.25
 """A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
 MIN_TRIAL_MESSAGES = 10.0
 """A scale-up's effect is not evaluated if the added replicas should process fewer messages than this."""
+MIN_COMPLETED_WORK_FRACTION = 0.75
+"""A scale-up's effect is not evaluated if completed messages account for less than this fraction of the slots' time."""
 _NOT_SATURATED = 0.0
 """A value of `saturated_until` that is always in the past."""
 SATURATION_HOLD_SECONDS = 300.0
@@ -61,10 +63,11 @@ def _advance_trial(
     trial = history.scale_up_trial
     if trial is None:
         if has_scaled_up and ready_replicas_before > 0:  # a start from zero has no throughput to compare with
-            return replace(history, scale_up_trial=ScaleUpTrial(sample.at, _count_slots(previous_sample), throughput))
+            trial = ScaleUpTrial(sample.at, _count_slots(previous_sample), throughput, sample.busy_seconds)
+            return replace(history, scale_up_trial=trial)
         return history
     if has_scaled_up:
-        trial = replace(trial, ready_at=sample.at)
+        trial = replace(trial, ready_at=sample.at, busy_seconds=sample.busy_seconds)
     return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput)
 
 
@@ -83,6 +86,19 @@ def _is_limited_by_streams(sample: Sample) -> bool:
     return sample.open_streams > max(0.0, harmless_streams_per_replica) * (sample.ready or 1)
 
 
+def _has_unmeasured_work(trial: ScaleUpTrial, sample: Sample) -> bool:
+    """Return whether the slots are full, but largely with messages that have not completed during the trial.
+
+    A downstream bottleneck slows all messages down, so the completed ones still account for the slots' time. Unusually
+    long messages do not appear in the service time until they end, so the expected gain would be far too high.
+    """
+    slots = _count_slots(sample)
+    if trial.busy_seconds is None or sample.busy_seconds is None or sample.in_flight_without_streams < round(slots):
+        return False
+    slot_seconds = slots * (sample.at - trial.ready_at)
+    return sample.busy_seconds - trial.busy_seconds < MIN_COMPLETED_WORK_FRACTION * slot_seconds
+
+
 def _evaluate_scale_up_trial(
     history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float
 ) -> ScalingHistory:
@@ -94,7 +110,7 @@ def _evaluate_scale_up_trial(
     if sample.at - trial.ready_at < trial_seconds:
         return history
     expected_gain = added_slots / service_seconds
-    if expected_gain * trial_seconds < MIN_TRIAL_MESSAGES:
+    if expected_gain * trial_seconds < MIN_TRIAL_MESSAGES or _has_unmeasured_work(trial, sample):
         return replace(history, scale_up_trial=None)
     is_effective = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
     return replace(

@@ -1,5 +1,7 @@
 """Saturation detection: whether a scale-up raised throughput."""
 
+import pytest
+
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.scaling.algorithm.saturation import SATURATION_HOLD_SECONDS, SCALE_UP_TRIAL_SECONDS
 from tests.support.scaling_group import SimulatedGroup
@@ -44,6 +46,22 @@ def test_scale_up_is_not_judged_while_no_work_reaches_the_replicas() -> None:
     group = backlogged_group()
     group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=0, in_flight=1, ready=5)
     assert not is_saturated(group)
+
+
+@pytest.mark.parametrize("quick_replicas", [0, 2])
+def test_scale_up_is_not_judged_if_long_messages_have_taken_the_slots(quick_replicas: int) -> None:
+    group = backlogged_group()
+    dequeued = quick_replicas * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=dequeued, in_flight=5, ready=5)
+    assert not is_saturated(group)
+
+
+def test_service_is_marked_saturated_if_its_full_slots_only_slow_every_message_down() -> None:
+    group = backlogged_group()
+    group.service_seconds *= 5 / 2
+    dequeued = 2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=dequeued, in_flight=5, ready=5)
+    assert is_saturated(group)
 
 
 def test_empty_queue_clears_saturation() -> None:
