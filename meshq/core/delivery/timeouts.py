@@ -70,7 +70,9 @@ class AttemptTimeout:
         self._seconds = seconds
         self._expires_at = started_at + seconds
         self._latest_expiry = started_at + max_seconds
+        self._max_seconds = max_seconds
         self._paused_at: float | None = None
+        self._waited_seconds = 0.0
 
     def set_seconds(self, seconds: float) -> None:
         """Change the time for which the app may work, as if it had applied from the start."""
@@ -86,8 +88,14 @@ class AttemptTimeout:
         self._paused_at = now
 
     def resume(self, now: float) -> None:
-        self._expires_at += self._get_pause_seconds(now)
+        pause_seconds = self._get_pause_seconds(now)
+        self._expires_at += pause_seconds
+        self._waited_seconds += pause_seconds
         self._paused_at = None
+
+    def is_used_up_by_waiting(self, now: float) -> bool:
+        """Return whether the attempt has mostly waited, and could reach its longest duration in one more pause."""
+        return self._waited_seconds > self._max_seconds / 2 and now + MAX_PAUSE_SECONDS >= self._latest_expiry
 
     def get_remaining_seconds(self, now: float) -> float:
         """Return the time that would remain if the job resumed now, in whole seconds; 0 once it has timed out."""

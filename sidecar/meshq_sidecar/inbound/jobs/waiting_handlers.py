@@ -195,6 +195,8 @@ class WaitingHandler:
             context.add_open_stream(self._slot.message.source.topic)
         if not self._resume_lock.locked():  # otherwise it may just have been granted a slot
             context.admission.park(self._slot)
+        if self._timeout.is_used_up_by_waiting(context.clock.monotonic()) and not self.is_aborted:
+            self.requeue()  # the broker limits how long a delivery lasts, which is not the handler's failure
         if self._extender is None:
             self._extender = context.tasks.start(self._extend_results(), "keep the results of awaited jobs")
 

@@ -516,3 +516,18 @@ async def test_parents_that_wait_for_the_same_child_all_free_their_slots(harness
     assert not second_wait.done()
     parent.respond()
     assert (await second_wait).status == 200
+
+
+async def test_parent_that_waits_beyond_the_longest_attempt_starts_again_without_using_one(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq_sidecar.inbound.admission.consumer_timeout.MAX_APP_TIMEOUT_SECONDS", 20)
+    _, documents, parent = await start_parent(harness)
+    child_id = await send_child(documents, parent, **{"Meshq-Delay": "1h"})
+
+    assert (await poll(documents, child_id)).status == 202
+    await asyncio.sleep(15)
+    await poll(documents, child_id, times=1)
+
+    again = await documents.app.next_request()
+    assert (again.id, again.headers["Meshq-Attempt"]) == (parent.id, "1")
