@@ -89,6 +89,7 @@ class Replace(Accept, frozen=True, kw_only=True):
     """An `Accept` that also replaces the latest job with the same unique key. It must be alone in its write."""
 
     max_postponement_ms: int
+    sender: str = ""
 
 
 class Check(_MessageCommand, frozen=True, kw_only=True):

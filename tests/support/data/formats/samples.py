@@ -216,6 +216,7 @@ JOB_RECORD = JobRecord(
     result_form="discarded",
     has_duplicates=True,
     excused_failures=2,
+    sender="sender",
 )
 CHECKPOINT = JobCheckpoint(
     json_text='{"page": 7}', etag="etag", saved_ms=NOW_MS + 1, submission="submission", fresh_replay_ms=NOW_MS + 2

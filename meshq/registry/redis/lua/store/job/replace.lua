@@ -51,7 +51,11 @@ local function delete_unique_entry(history, id, record)
   end
 end
 
-apply.replace = apply.accept
+function apply.replace(stored, replace, job)
+  local record = apply.accept(stored, replace, job)
+  record[SENDER] = replace.sender
+  return record
+end
 
 -- A `replace` causes this command for the predecessor. Unless it is cancelled now, that gets one attempt (`is_outdated`).
 function apply.mark_replaced(stored, command)
