@@ -27,7 +27,7 @@ class ReplacePredecessor:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._sender_id = token_hex(6)
+        self._process_id = token_hex(6)
         self._numbers = count(1)
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
@@ -37,7 +37,7 @@ class ReplacePredecessor:
         path, _, _ = request.target.partition(b"?")
         unique = Uniqueness(
             key=hash_parts(request.method.encode(), path, message.unique_key.encode()),
-            order=f"{self._sender_id}:{next(self._numbers)}",
+            order=f"{self._process_id}:{next(self._numbers)}",
         )
         return self._send_and_replace(inner, replace(message, request=request.with_delivery(unique=unique)))
 
@@ -50,6 +50,7 @@ class ReplacePredecessor:
         command = Replace(
             **asdict(build_acceptance(request, message.topic)),
             max_postponement_ms=max(MAX_POSTPONEMENT_MS, MAX_POSTPONEMENT_DELAYS * delay_ms),
+            sender=message.sender_id,
         )
         # The client gets its response afterwards, so its submissions reach the store in order. A retry would break that.
         try:
