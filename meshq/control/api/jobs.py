@@ -160,8 +160,9 @@ async def preview_job_cancellation(filters: Annotated[JobSelection, Query()], me
 async def cancel_matching_jobs(
     filters: Annotated[JobSelection, Query()], mesh: Mesh, _: NoOptions | None = None
 ) -> Any:
-    """Cancel all unfinished jobs that match the filters, including running ones, and their children.
+    """Cancel all unfinished jobs that match the filters, including running ones, and the jobs that they send.
 
+    The response waits up to 15 s for running jobs to stop. If its `incomplete` is empty, none of these jobs is unfinished.
     The filters must include `service`, `label`, `path` or `parent`. After an error, it is safe to repeat the request.
     """
     query = _build_selection(filters, mesh)

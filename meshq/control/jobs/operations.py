@@ -4,8 +4,8 @@ A job is an asynchronous call, and the job history has a record of each in Redis
 is that job's child. A record is stale if the instance that held the job has stopped reporting.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
+from meshq.control.jobs.cancellation import FilterCancellation
+from meshq.control.jobs.descendants import find_descendants, prepare_cancellation
 from meshq.core.diagnostics.display import display_message
 from meshq.core.diagnostics.redaction import redact_body
 from meshq.core.errors import Code, problem_error
@@ -20,7 +22,6 @@ from meshq.core.http.messages import get_header
 from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.record import (
     CANCELLED_BY_OPERATOR,
-    UNFINISHED_STATES,
     HistoryGaps,
     JobListing,
     JobQuery,
@@ -29,33 +30,21 @@ from meshq.core.jobs.record import (
     UnreadableRecord,
     describe_gaps,
     describe_job,
-    format_cursor_time,
 )
 from meshq.core.jobs.results import Result, decode_result, get_result_blob
 from meshq.core.jobs.timeline import describe_timeline, is_waiting_for_children
-from meshq.core.names import get_namespace
 from meshq.core.parsing.units import pluralize
 from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Clock, Store, StoreDataError
-from meshq.messaging.jobs.history_writer import (
-    CancelOutcome,
-    cancel_job,
-    cancel_jobs,
-    cancel_unreadable_children,
-    iter_job_pages,
-)
+from meshq.messaging.jobs.history_writer import CancelOutcome, cancel_job, cancel_jobs
 
 MAX_LOADED_JOBS = 200_000
 """The number of jobs that a tree, or the search for an ID, reads into memory."""
 MAX_DESCRIBED_DESCENDANTS = 2000
 CHILD_CURSOR_PREFIX = "c"
 """Starts the cursor of a page that continues among the children, after all top-level jobs."""
-MISSED_JOBS_ADVICE = (
-    "The jobs that the cancellation misses will still run. `meshq queues purge SERVICE` removes all of a service's "
-    "waiting jobs, including those without a record."
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +110,7 @@ class JobAdmin:
 
     async def describe_tree(self, job: ListedJob, max_descendants: int, reveal: bool = False) -> dict[str, Any]:
         """Return the JSON of a job and its timeline, with its descendants if it has any."""
-        descendants = _find_descendants([job], (await self._list_tree(job)).jobs)
+        descendants = find_descendants([job], (await self._list_tree(job)).jobs)
         now_ms = self.clock.mesh_ms()
         if not descendants:
             return _describe_with_timeline(job, now_ms, reveal)
@@ -182,8 +171,11 @@ class JobAdmin:
         store = self.get_store()
         outcome = await self._cancel_record(job)
         tree, gaps = await self._list_tree(job)
-        has_cancelled_others = await self._cancel_below([job], tree, has_unreadable=gaps.has_unreadable)
-        if outcome is CancelOutcome.FINISHED and not has_cancelled_others:
+        now_ms = self.clock.mesh_ms()
+        descendants = await prepare_cancellation(store, [job], tree, now_ms, has_unreadable=gaps.has_unreadable)
+        unfinished = [child for child in descendants if not child.record.is_finished]
+        await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
+        if outcome is CancelOutcome.FINISHED and not (unfinished or gaps.has_unreadable):
             short_id = shorten_id(job.id)
             raise ConflictError(f"job {short_id} has already finished: `meshq jobs show {short_id}` shows its outcome")
         if outcome is not CancelOutcome.REQUESTED:
@@ -206,79 +198,12 @@ class JobAdmin:
             return CancelOutcome.FINISHED
 
     async def cancel_matching(self, query: JobQuery, *, dry_run: bool) -> dict[str, Any]:
-        """Cancel every unfinished job that matches, with its descendants, and return the JSON of the matches' counts.
+        """Cancel every unfinished job that matches, and what it sends. Return the JSON of the matches' counts.
 
         `query.parent` may be an ID prefix, in which case this raises like `find`.
         """
-        store = self.get_store()
-        now_ms = self.clock.mesh_ms()
-        query = await self._resolve_parent(query._replace(states=query.states or UNFINISHED_STATES))
-        counts = Counter[JobState]()
-        newest_ms = 0
-        parents: list[ListedJob] = []
-        namespaces: set[str] = set()
-        missed_ms = 0
-        has_unreadable = False
-        # The gap after a data loss is in each service's own history, so the scan must cover all callers.
-        async for page in iter_job_pages(store, query._replace(caller=""), now_ms):
-            matches = [job for job in page.jobs if query.matches_history(job.service, job.caller)]
-            jobs = [job for job in matches if not (job.record.is_finished or job.record.cancelled_by)]
-            if not dry_run:
-                await cancel_jobs(store, jobs, CANCELLED_BY_OPERATOR)
-                parents += [job for job in jobs if job.record.has_children]
-            counts.update(job.record.get_state(now_ms) for job in jobs)
-            namespaces.update(get_namespace(job.service) for job in jobs)
-            newest_ms = max([newest_ms, *(job.record.created_ms for job in jobs)])
-            missed_ms = max(missed_ms, page.gaps.missed_ms)
-            has_unreadable |= page.gaps.has_unreadable
-        if parents:
-            missed_ms = max(missed_ms, await self._cancel_descendants(parents))
-        notices = describe_gaps(HistoryGaps(missed_ms=missed_ms, has_unreadable=has_unreadable))
-        return {
-            "dryRun": dry_run,
-            "jobs": counts.total(),
-            "states": {state.value: counts[state] for state in JobState if counts[state]},
-            "namespaces": sorted(namespaces - {""}),
-            "before": format_cursor_time(newest_ms + 1),
-            "incomplete": [*notices, MISSED_JOBS_ADVICE] if notices else [],
-        }
-
-    async def _cancel_descendants(self, parents: Sequence[ListedJob]) -> int:
-        """Cancel whole trees in one scan, and return its `HistoryGaps.missed_ms`.
-
-        A sidecar stops at a finished child, and a service may have no sidecar.
-        """
-        store = self.get_store()
-        roots = {job.record.root or job.id for job in parents}
-        candidates: list[ListedJob] = []
-        missed_ms = 0
-        has_unreadable = False
-        async for page in iter_job_pages(store, JobQuery(is_child=True), self.clock.mesh_ms()):
-            missed_ms = max(missed_ms, page.gaps.missed_ms)
-            has_unreadable |= page.gaps.has_unreadable
-            candidates += [child for child in page.jobs if child.record.root in roots]
-        await self._cancel_below(parents, candidates, has_unreadable=has_unreadable)
-        return missed_ms
-
-    async def _cancel_below(
-        self, ancestors: Sequence[ListedJob], candidates: Sequence[ListedJob], *, has_unreadable: bool
-    ) -> bool:
-        """Cancel the descendants among `candidates`, and any unreadable ones. Return whether there may have been some."""
-        store = self.get_store()
-        descendants = [child for _, child in _find_descendants(ancestors, candidates)]
-        if has_unreadable:
-            # An unreadable child hides the way to its own children, but they name their top-level ancestor.
-            ancestor_ids = {job.id for job in ancestors}
-            descendants += [child for child in candidates if child.record.root in ancestor_ids]
-            parent_ids = defaultdict[str, set[str]](set)
-            for job in (*ancestors, *descendants):
-                if job.record.has_children:
-                    parent_ids[job.service].add(job.id)
-            for service, ids in parent_ids.items():
-                await cancel_unreadable_children(store, service, ids, CANCELLED_BY_OPERATOR, self.clock.mesh_ms())
-        unfinished = [child for child in descendants if not child.record.is_finished]
-        await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
-        return has_unreadable or bool(unfinished)
+        cancellation = FilterCancellation(self.get_store(), self.clock, await self._resolve_parent(query))
+        return await (cancellation.preview() if dry_run else cancellation.run())
 
     async def describe_result(self, job: ListedJob, reveal: bool = False) -> dict[str, Any]:
         """Return the JSON of a job's result. The response headers are left out, because they may hold credentials.
@@ -332,25 +257,3 @@ def describe_listed_job(job: ListedJob, now_ms: int, reveal: bool = False) -> di
 
 def _describe_with_timeline(job: ListedJob, now_ms: int, reveal: bool) -> dict[str, Any]:
     return describe_listed_job(job, now_ms, reveal) | {"timeline": describe_timeline(job.record, now_ms)}
-
-
-def _find_descendants(ancestors: Sequence[ListedJob], candidates: Sequence[ListedJob]) -> list[tuple[int, ListedJob]]:
-    """Return the candidates that descend from any of `ancestors`, each once and with its depth.
-
-    The order is depth first, and children that have succeeded come last.
-    """
-    # Reversed, because the stack below reverses the order again.
-    tree = sorted(candidates, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
-    # A caller can name any job as the parent. The key includes the caller, so that a child is found only if it
-    # was sent by the service that ran the parent.
-    children: defaultdict[tuple[str, str], list[ListedJob]] = defaultdict(list)
-    for child in tree:
-        children[child.caller, child.record.parent].append(child)
-    descendants = []
-    pending = [(0, job) for job in ancestors]
-    while pending:
-        depth, parent = pending.pop()
-        if depth:
-            descendants.append((depth, parent))
-        pending += [(depth + 1, child) for child in children.pop((parent.service, parent.id), ())]
-    return descendants
