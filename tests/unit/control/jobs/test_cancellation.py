@@ -129,3 +129,22 @@ async def test_command_fails_while_a_cancelled_job_may_be_running(harness: Harne
 
     assert (result.code, f"`meshq jobs show {job_id[:12]}`" in result.out) == (1, True)
     assert (next_preview["jobs"], len(next_preview["incomplete"])) == (0, 1)
+
+
+async def test_unique_job_is_cancelled_only_if_a_matching_job_has_sent_it(harness: Harness) -> None:
+    crm = await harness.start("crm")
+    search = await harness.start("search")
+    sender_id, finish = await start_job(await harness.start_client("shop"), crm, "crm", ACME)
+
+    confirmation = await preview(harness, "service=crm")
+    sent = {"Meshq-Parent": sender_id}
+    waiting_id = await crm.send("search", headers=sent | DELAYED | {"Meshq-Unique-Key": "a"})
+    unrelated_id = await crm.send("search", headers=ACME | DELAYED | {"Meshq-Unique-Key": "b"})
+    running_id, finish_unique = await start_job(crm, search, "search", sent | {"Meshq-Unique-Key": "c"})
+    child_id = await search.send("search", headers=DELAYED | {"Meshq-Parent": running_id})
+    finish_unique()
+    finish()
+    await asyncio.sleep(1)
+
+    assert (await harness.control(confirmation)).json()["incomplete"] == []
+    assert await get_states(harness, waiting_id, child_id, unrelated_id) == ["cancelled", "cancelled", "scheduled"]
