@@ -24,8 +24,9 @@ from meshq.core.jobs.record import JobState, derive_child_submission, is_same_ru
 from meshq.core.names import parse_topic
 from meshq.core.protocol.call import JobOptions
 from meshq.core.protocol.message import Lineage, Request
-from meshq.interfaces import Store, StoreUnavailableError
-from meshq.messaging.message import OutboundCall, SendCall
+from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.messaging.durable.submit import build_receipt
+from meshq.messaging.message import Acceptance, OutboundCall, SendCall
 from meshq_sidecar.inbound.jobs.tracker import ChildKey, TrackedJob
 from meshq_sidecar.inbound.jobs.waiting_handlers import AwaitedJob, handler_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
@@ -40,6 +41,7 @@ class AdoptChildren:
 
     service: str
     store: Store
+    clock: Clock
     get_receiver: Callable[[], Receiver]
     get_outcome: Callable[[str], Awaitable[HttpResponse]]
 
@@ -50,7 +52,8 @@ class AdoptChildren:
         sender = self._find_sender(options.parent) if options.parent else None
         if sender is not None and not options.unique_key:
             child = _adopt(message, options, sender.message.request)
-            send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
+            may_have_finished = child.submission and (options.wait_seconds or sender.message.may_have_run)
+            send = self._send_unless_finished if may_have_finished else self._send
             awaited = self._track(sender.message.handle.attempt_id, child, is_child=True)
             response = send(inner, child, sender)
         else:
@@ -102,19 +105,21 @@ class AdoptChildren:
             job.forget()
         return response.result()
 
-    async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> HttpResponse:
-        """Return the outcome of a child that has already failed, and send any other.
+    async def _send_unless_finished(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> HttpResponse:
+        """Respond for a child that has finished in an earlier attempt of its parent, and send any other.
 
-        The receiver drops the copy of a failed job, so a client that waits would not get its outcome.
+        The receiver drops the copy of a failed job, so a client that waits would not get its outcome. The copy of a
+        succeeded one would only extend its result.
         """
+        assert child.call.job is not None
         with suppress(StoreUnavailableError):
             record = await self.store.get_job(child.call.address.service, self.service, child.id)
-            if (
-                record is not None
-                and record.state == JobState.FAILED
-                and is_same_run(record.submission, child.submission)
-            ):
-                return await self.get_outcome(child.id)
+            if record is not None and is_same_run(record.submission, child.submission):
+                has_result = record.state == JobState.SUCCEEDED and record.result_until_ms > self.clock.mesh_ms()
+                if child.call.job.wait_seconds and (has_result or record.state == JobState.FAILED):
+                    return await self.get_outcome(child.id)
+                if has_result:
+                    return build_receipt(child, Acceptance.CONFIRMED)
         return await self._send(inner, child, parent)
 
     def _send(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> Awaitable[HttpResponse]:

@@ -15,15 +15,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.http.messages import HttpResponse, problem_response
 from meshq.core.jobs.record import NO_MAJOR, JobRecord, JobState
 from meshq.core.jobs.result_room import REMEDIES, BlockedParent, HeldRoom
 from meshq.core.jobs.timeline import is_waiting_for_children
-from meshq.core.jobs.updates import JobReply, Keep
+from meshq.core.jobs.updates import KEY_TTL_MS, JobReply, Keep
 from meshq.core.protocol import dead_letters
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.jobs.history_writer import JobRef, update_jobs
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Slot
@@ -177,6 +178,10 @@ class WaitingHandler:
         self._end_wait()
         if self._extender is not None:
             self._extender.cancel()
+        outcome = self._slot.outcome
+        has_succeeded = isinstance(outcome, HttpResponse) and is_completed(outcome.status)
+        if not has_succeeded and (jobs := self._list_kept_jobs()):
+            self._context.tasks.start(_keep_for_retry(self._context.store, jobs), "keep results for a retry")
         # These reference cycles would keep the message's memory reserved until the next garbage collection.
         self._extender = None
         self.jobs.clear()
@@ -264,6 +269,10 @@ class WaitingHandler:
             self.is_requeued = True
             self._handle.abort()
 
+    def _list_kept_jobs(self) -> list[JobRef]:
+        jobs = [job for job in self.jobs.values() if job.is_child or (job.was_followed and job.service)]
+        return [JobRef(job.id, job.service, self._context.identity.service) for job in jobs]
+
     async def _extend_results(self) -> None:
         """Keep the awaited jobs' results, and fail a parent if they leave no room for the remaining ones."""
         context = self._context
@@ -271,8 +280,7 @@ class WaitingHandler:
         max_seconds = min(context.result_ttl_ms / 3000 or math.inf, MAX_EXTENSION_INTERVAL_SECONDS)
         seconds = BLOCKED_INTERVAL_SECONDS
         while True:
-            kept = [job for job in self.jobs.values() if job.is_child or (job.was_followed and job.service)]
-            children = [JobRef(job.id, job.service, context.identity.service) for job in kept]
+            children = self._list_kept_jobs()
             with suppress(StoreUnavailableError):
                 blocked = self._describe_block(children, await update_jobs(context.store, children, keep))
                 must_fail = blocked and await context.store.report_blocked_parent(
@@ -317,6 +325,12 @@ class WaitingHandler:
         if (job := self._jobs.find_running(self.id)) is not None:
             job.failure = SendToDeadLetters(dead_letters.RESULT_QUOTA, detail)
             self.requeue()
+
+
+async def _keep_for_retry(store: Store, jobs: list[JobRef]) -> None:
+    """Guarantee small results for as long as their keys. Large ones would take the quota from other jobs for that long."""
+    with suppress(StoreUnavailableError):
+        await update_jobs(store, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
 
 
 def handler_requeued_response() -> HttpResponse:

@@ -33,6 +33,7 @@ from meshq.core.protocol.message import (
     Record,
     Request,
     Response,
+    Uniqueness,
 )
 from meshq.core.protocol.message_codec import encode
 from meshq.core.registry import route_policy
@@ -94,6 +95,7 @@ JOB = Request(
         fresh_replay_ms=NOW_MS + 6,
         barrier_for="9f2c",
         discards_result=True,
+        unique=Uniqueness(key="0c1d", order="0e2f:3", is_forced=True),
         line_ticket=10,
         excused_failures=2,
         missing_in=("0a1b",),
@@ -216,6 +218,7 @@ JOB_RECORD = JobRecord(
     result_form="discarded",
     has_duplicates=True,
     excused_failures=2,
+    unique_order="0e2f:3",
     sender="sender",
 )
 CHECKPOINT = JobCheckpoint(

@@ -28,6 +28,7 @@ from meshq.core.protocol.message import (
     Request,
     Response,
     StreamedBody,
+    Uniqueness,
 )
 from meshq.core.protocol.message_codec import decode, encode
 from tests.support.data.vectors.append_only import append_vectors
@@ -144,6 +145,7 @@ VALID: dict[str, list[Record]] = {
     ],
     "job: deferred": [DURABLE_REQUEST.with_delivery(deferrals=2, first_deferred_ms=1_800_000_000_000)],
     "job: unique, with its sender's depth": [DURABLE_REQUEST.with_delivery(depth=2)],
+    "job: unique": [DURABLE_REQUEST.with_delivery(unique=Uniqueness(key="0c1d", order="0e2f:3"))],
     "job: stored body": [replace(DURABLE_REQUEST, body=None).with_delivery(blob=BLOB)],
     "event: ordered": [EVENT],
     "event: copied from its log": [EVENT.with_delivery(replay_ms=1_700_000_000_002)],

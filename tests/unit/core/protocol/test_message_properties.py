@@ -18,6 +18,7 @@ from meshq.core.protocol.message import (
     RequestReplyOptions,
     Response,
     StreamedBody,
+    Uniqueness,
 )
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.wire import DecodeError
@@ -83,6 +84,7 @@ durable_options = st.builds(
     reply_copy_to=short_tokens,
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
     depth=numbers,
+    unique=st.none() | st.builds(Uniqueness, key=short_tokens, order=short_tokens, is_forced=st.booleans()),
     lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
     held=st.none()
     | st.builds(Held, queue=short_tokens, priority=st.none() | st.integers(0, 255), reservation=short_tokens),

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from meshq import Service
+from meshq import Context, Service
 from meshq.core.delivery.idempotency import DAY_SECONDS, RetentionLimits
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod
@@ -159,3 +159,47 @@ async def test_delayed_duplicate_does_not_run_after_its_key_and_record_have_expi
         for order in orders:
             await send(order)
         assert runs == dict.fromkeys(orders, 2), "a submission after the key's lifetime is new work"
+
+
+async def test_retry_of_a_parent_gets_a_result_that_the_history_has_evicted(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    orders = await harness.start("orders")
+    await shop.send("orders")
+    attempt = await orders.app.next_request()
+    child_headers = KEY | {"Meshq-Parent": attempt.id}
+    child = await succeed(billing, orders, child_headers)
+    attempt.respond(429, headers={"Retry-After": "5"})
+    await harness.settle()
+    await succeed(billing, orders, headers={})
+
+    await orders.app.next_request()
+    assert await orders.send("billing", "POST /pay", headers=child_headers) == child
+
+    assert ((await orders.result(child)).body, len(billing.app.requests)) == (b"receipt", 2)
+
+
+@pytest.mark.slow
+async def test_retry_of_a_parent_does_not_repeat_a_child_whose_key_has_expired() -> None:
+    orders = Service("orders")
+    charges: list[float] = []
+
+    @orders.post("/charge")
+    async def charge() -> None:
+        charges.append(mesh.now)
+
+    @orders.post("/place")
+    async def place(ctx: Context) -> None:
+        await (await ctx.mesh.send("orders", "POST /charge")).result()
+        if ctx.attempt == 1:
+            raise ConnectionError("the warehouse is away")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(orders, settings={"MESHQ_RETRY": "2:1h"})
+        job = await mesh.client("shop").send("orders", "POST /place")
+        await mesh.advance(10)
+        await mesh.stop_service("orders")
+        await mesh.advance(2 * DAY_SECONDS)
+        await mesh.start_service("orders")
+        await mesh.advance(60)
+
+        assert ((await job.status()).attempt, len(charges)) == (2, 1)

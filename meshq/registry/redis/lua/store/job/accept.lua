@@ -2,8 +2,9 @@
 -- response, from a request-reply call or from version 1, which the new submission makes the job's result again.
 local function may_have_stored_response(stored, accept, job)
   local has_lost_result = stored[RESULT_UNTIL_MS] <= accept.created_ms and stored[RESULT_FORM] == ''
-  return stored[STATE] == 'succeeded' and has_lost_result and is_new_submission(stored, accept) and accept.due_ms == 0
-    and not has_result(job) and not is_duplicate(accept, job)
+  local has_key = accept.created_ms < stored[FINISHED_MS] + KEY_TTL_MS
+  return stored[STATE] == 'succeeded' and has_lost_result and accept.submission ~= stored[SUBMISSION] and accept.due_ms == 0
+    and has_key and not has_result(job) and not is_duplicate(accept, job)
 end
 
 function apply.accept(stored, accept, job)

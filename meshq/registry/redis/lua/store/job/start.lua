@@ -1,12 +1,8 @@
 -- Decides whether a message may start its job. Only a finished job's message may be dropped, so none can be lost.
 
+-- A parent's retry makes no new submission, however late it is. Follows `is_same_run` in core/jobs/record.py.
 local function is_new_submission(stored, command)
-  if command.submission == '' then
-    return false
-  elseif stored[STATE] == 'succeeded' then
-    return command.submission ~= stored[SUBMISSION]
-  end
-  return command.submission:sub(1, RUN_DIGITS) ~= stored[SUBMISSION]:sub(1, RUN_DIGITS) -- as `is_same_run` in core/jobs/record.py
+  return command.submission ~= '' and command.submission:sub(1, RUN_DIGITS) ~= stored[SUBMISSION]:sub(1, RUN_DIGITS)
 end
 
 -- Whether the command's message is a replay, or a submission that was made after the job had finished.
