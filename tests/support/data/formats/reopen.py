@@ -89,7 +89,8 @@ async def continue_mesh(harness: Harness, plan: dict[str, Any], scratch: Path) -
         run = {
             "name": " ".join(filter(None, [pod.service, request.method, request.target, request.headers.get("ce-id")])),
             "at_ms": harness.now_ms,
-            "headers": dict(request.headers),
+            # The attempt ID is random, and a set must be reproducible.
+            "headers": {name: value for name, value in request.headers.items() if name != "meshq-attempt-id"},
             "body": escape(request.body),
         }
         runs.append(run)
