@@ -19,7 +19,7 @@ from meshq.core.errors import Problem, ProblemError
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.idempotency.guard import StoredResponse
+from meshq_sidecar.inbound.idempotency.guard import AcquireResult, LeaseAcquired, StoredResponse
 
 
 def deduplicate(
@@ -36,17 +36,20 @@ async def _run_once(
     A key that is acquired long before its message can start would block other instances. The message gives its slot up
     only if it has to wait for the key, because other messages would otherwise overtake it again and again.
     """
-    with context.admission.request_slot(message) as slot:
-        if slot.waiter is not None:  # the message is in the waiting line
-            await slot.waiter
-        return await _run_with_key(context, on_wait, inner, message, slot)
+    while True:
+        with context.admission.request_slot(message) as slot:
+            if slot.waiter is not None:  # the message is in the waiting line
+                await slot.waiter
+            had_slot = slot.is_granted
+            result = await _acquire_key(context, on_wait, message, slot)
+            if had_slot and not slot.is_granted and isinstance(result, LeaseAcquired) and result.token.is_claim:
+                continue  # a claim is not renewed, so another message can take the key while this one waits for a slot
+            return await _run_with_key(context, inner, message, slot, result)
 
 
-async def _run_with_key(
-    context: InboundContext, on_wait: Callable[[Message], None], inner: Serve, message: Message, slot: Slot
-) -> Attempt:
-    guard = context.idempotency_guard
-    request = message.request
+def _acquire_key(
+    context: InboundContext, on_wait: Callable[[Message], None], message: Message, slot: Slot
+) -> Awaitable[AcquireResult]:
     source = message.source
     # A long job's duplicate is retried later, instead of occupying the prefetch until the original has finished. The
     # original may also be a parked parent, whose timeout has stopped, and whose children need that prefetch.
@@ -57,8 +60,8 @@ async def _run_with_key(
         context.admission.release(slot)
         on_wait(message)
 
-    result = await guard.acquire(
-        request,
+    return context.idempotency_guard.acquire(
+        message.request,
         source.topic,
         message.sender.idempotency_scope,
         source.subscriber,
@@ -66,6 +69,13 @@ async def _run_with_key(
         on_wait=make_way,
         has_record=source.holds_jobs and bool(message.reply_to),
     )
+
+
+async def _run_with_key(
+    context: InboundContext, inner: Serve, message: Message, slot: Slot, result: AcquireResult
+) -> Attempt:
+    guard = context.idempotency_guard
+    request = message.request
     if isinstance(result, Problem):
         raise ProblemError(result)
     if isinstance(result, StoredResponse):

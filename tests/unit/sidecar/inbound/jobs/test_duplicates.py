@@ -65,6 +65,26 @@ async def test_duplicate_gets_the_result(harness: Harness, headers: dict[str, st
     assert ((await duplicate).status, (await duplicate).body, billing.app.requests) == (201, b"receipt", [original])
 
 
+async def test_other_job_that_has_waited_for_a_slot_does_not_run_beside_the_retry(harness: Harness) -> None:
+    billing = await harness.start("billing", MESHQ_APP_CONCURRENCY="1")
+    busy = await harness.start("billing", "2.0.0", MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="true")
+    shop = await harness.start("shop")
+    await shop.send("billing@1", "POST /pay", headers=KEY)
+    original = await billing.app.next_request()
+    duplicate = await shop.send("billing@2", "POST /pay", headers=KEY | OTHER_ID | {"Meshq-Key": "a"})
+    await shop.send("billing@2", "POST /report", headers={"Meshq-Key": "b"})
+    report = await busy.app.next_request()
+    original.respond(503)
+    retry = await billing.app.next_request()
+
+    report.respond()
+    await asyncio.sleep(1)
+    retry.respond(201, b"receipt")
+    await asyncio.sleep(2)
+
+    assert (busy.app.requests, (await shop.result(duplicate)).body) == ([report], b"receipt")
+
+
 @pytest.mark.parametrize("key", [KEY, GENERATED_KEY], ids=["own key", "generated key"])
 async def test_key_keeps_the_status_of_a_job_whose_record_is_gone(harness: Harness, key: dict[str, str]) -> None:
     billing, shop = await start_pods(harness)
