@@ -11,11 +11,12 @@ from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
     CancelRequest,
     Completion,
+    DropRequest,
     RetryAfterDelay,
     SendToDeadLetters,
     get_retry_state,
 )
-from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.idempotency import IdempotencyKey, derive_retry_key
 from meshq.core.delivery.principal import hash_credentials
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse
@@ -53,13 +54,15 @@ class JobDuplicates:
         attempt = await inner(message)
         key = self._jobs.get_key(message)
         decision = attempt.decision
-        if key is None or not isinstance(decision, Completion | SendToDeadLetters | CancelRequest):
+        if key is None or not isinstance(decision, Completion | SendToDeadLetters | CancelRequest | DropRequest):
             return attempt
         request = attempt.request
+        if request.replays:  # if its key was completed without a usable result, it has claimed a derived one
+            self._guard.end_claim(derive_retry_key(key, hash_credentials(request.headers)), request.id)
         status = None if attempt.outcome is None else attempt.outcome.status
         if request.key_generated and isinstance(decision, Completion):
             self._guard.end_claim(key, request.id)  # no call and no other body can have it, so its success is enough
-        elif isinstance(decision, Completion) and status is None:
+        elif isinstance(decision, Completion | DropRequest) and status is None:
             with suppress(StoreUnavailableError):
                 await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + request.id)
         elif status is not None and is_completed(status) and _has_completed(decision):
@@ -126,7 +129,7 @@ class JobDuplicates:
         return Attempt(message.request, Completion(response), served_by=served_by, result=own_result)
 
 
-def _has_completed(decision: Completion | SendToDeadLetters | CancelRequest) -> bool:
+def _has_completed(decision: Completion | SendToDeadLetters | CancelRequest | DropRequest) -> bool:
     """Return whether the app has done the work, even if there is no room for its result."""
     result_reasons = (dead_letters.RESULT_TOO_LARGE, dead_letters.RESULT_REFUSED)
     return isinstance(decision, Completion) or (

@@ -39,6 +39,10 @@ async def evict(harness: Harness, billing: Pod, shop: Pod, job_id: str) -> None:
     assert await harness.store.get_job("billing", "shop", job_id) is None
 
 
+def list_claims(harness: Harness) -> list[bytes]:
+    return [key for key, value in harness.redis.keyspace.values.items() if b":dedup:" in key and " job:" in repr(value)]
+
+
 async def test_result_is_the_only_copy_of_the_response(harness: Harness) -> None:
     billing, shop = await start_pods(harness)
     await succeed(billing, shop)
@@ -119,6 +123,20 @@ async def test_other_job_without_a_result_fails_and_runs_only_if_it_is_replayed(
     await harness.settle()
 
     assert ((await shop.job(duplicate))["state"], len(billing.app.requests)) == ("succeeded", 2)
+    assert list_claims(harness) == []
+
+
+async def test_dropped_duplicate_of_a_failed_job_leaves_no_claim(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await shop.send("billing", "POST /pay", headers=KEY)
+    original = await billing.app.next_request()
+    await shop.send("billing", "POST /pay", headers=KEY | {"Meshq-Delay": "3s"})
+    await asyncio.sleep(2)
+
+    original.respond(422)
+    await asyncio.sleep(2)
+
+    assert (billing.app.requests, list_claims(harness)) == ([original], [])
 
 
 async def test_key_is_free_as_soon_as_its_job_has_failed(harness: Harness) -> None:
