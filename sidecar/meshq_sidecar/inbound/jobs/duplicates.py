@@ -112,7 +112,7 @@ class JobDuplicates:
         credentials_hash = hash_credentials(request.headers)
         if success is not None and success.job_id == request.id:
             return _succeed_without_result(attempt, success)
-        if record is not None and has_ever_succeeded(record):
+        if success is None and record is not None and has_ever_succeeded(record):
             return _succeed_without_result(attempt, success=None)
         if result := await self._guard.job_keys.read_shared_result(key, caller, success, credentials_hash):
             return self._complete_with(message, result)

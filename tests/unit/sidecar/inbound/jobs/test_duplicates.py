@@ -126,6 +126,20 @@ async def test_other_job_without_a_result_fails_and_runs_only_if_it_is_replayed(
     assert list_claims(harness) == []
 
 
+async def test_job_that_has_succeeded_with_an_expired_key_gets_the_result_of_the_new_work(harness: Harness) -> None:
+    billing, shop = await harness.start("billing"), await harness.start("shop")
+    shop.app.respond_with(200)
+    await succeed(billing, shop, KEY | OTHER_ID)
+    await asyncio.gather(billing.stop(), shop.stop())
+    await asyncio.sleep(DAY_SECONDS + 1)
+    billing, shop = await harness.start("billing"), await harness.start("shop")
+    await succeed(billing, shop)
+
+    duplicate = await shop.send("billing", "POST /pay", headers=KEY | OTHER_ID)
+
+    assert ((await shop.result(duplicate)).body, len(billing.app.requests)) == (b"receipt", 1)
+
+
 async def test_dropped_duplicate_of_a_failed_job_leaves_no_claim(harness: Harness) -> None:
     billing, shop = await start_pods(harness)
     await shop.send("billing", "POST /pay", headers=KEY)
