@@ -1,7 +1,8 @@
 """Dead-letters a durable message that cannot start by its deadline.
 
 A job has met its deadline once it has started, so its retries and its calls have none. Its first message still has the
-deadline if a crash or a drain returns that to the queue. The job's record then shows the earlier start.
+deadline if a crash or a drain returns that to the queue, and so does a duplicate submission. The job's record then shows the
+earlier start.
 
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
 """
@@ -21,7 +22,8 @@ def check_deadline(context: InboundContext, jobs: JobTracker, inner: Serve, mess
     """Check the deadline of a message that has not started before. Raises `StoreUnavailableError`."""
     if not _has_deadline(message):
         return inner(message)
-    if message.source.holds_jobs and message.reply_to and message.may_have_run:
+    may_be_late_duplicate = jobs.get_key(message) is not None and _get_overdue_ms(context, message) is not None
+    if message.source.holds_jobs and message.reply_to and (message.may_have_run or may_be_late_duplicate):
         return _check_unless_started(context, jobs, inner, message)
     return _check(context, inner, message)
 
@@ -42,12 +44,18 @@ async def _check_unless_started(context: InboundContext, jobs: JobTracker, inner
 
 
 def _check(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    remaining_ms = context.get_remaining_ms(message.request, message.received_at)
-    if remaining_ms is None or not is_expired(remaining_ms):
+    overdue_ms = _get_overdue_ms(context, message)
+    if overdue_ms is None:
         return inner(message)
-    detail = f"the deadline passed {-remaining_ms / 1000:g} s before processing could start"
+    detail = f"the deadline passed {overdue_ms / 1000:g} s before processing could start"
     decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
     return end_early(Attempt(message.request, decision, started_at=context.clock.monotonic()))
+
+
+def _get_overdue_ms(context: InboundContext, message: Message) -> int | None:
+    """Return the time since the deadline, or None if the message can still start."""
+    remaining_ms = context.get_remaining_ms(message.request, message.received_at)
+    return -remaining_ms if remaining_ms is not None and is_expired(remaining_ms) else None
 
 
 def _has_deadline(message: Message) -> bool:

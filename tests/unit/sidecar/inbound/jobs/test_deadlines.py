@@ -33,6 +33,25 @@ async def test_job_that_has_started_in_time_continues_after_its_deadline(
     assert (await front.result(job_id)).status == 200
 
 
+async def test_late_duplicate_does_not_fail_a_job_that_has_started_in_time(harness: Harness) -> None:
+    ocr, front = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("front")
+    headers = {"Idempotency-Key": "k", "Meshq-Deadline": str(harness.now_ms + 5000)}
+    job_id = await front.send("ocr", headers=headers)
+    first_attempt = await ocr.app.next_request()
+    await asyncio.sleep(2)
+    await front.send("ocr")
+    await front.send("ocr", headers=headers | {"Meshq-Delay": "1s"})
+    await asyncio.sleep(2)
+    first_attempt.respond(503)
+    other_job = await ocr.app.next_request()
+    await asyncio.sleep(25)  # the retry waits behind the duplicate
+
+    ocr.app.respond_with(200)
+    other_job.respond()
+
+    assert (await front.result(job_id)).status == 200
+
+
 async def test_refused_connection_is_no_start(harness: Harness) -> None:
     ocr, front = await harness.start("ocr"), await harness.start_client("front")
     ocr.app.stop()
