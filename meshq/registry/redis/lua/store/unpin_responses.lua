@@ -1,9 +1,9 @@
 -- Records that an origin has succeeded, and moves its pinned responses to the cache (quota.lua).
 -- KEYS: the origin's set of "<service> <response ID> <size> <expiry time>", and the mark of its success. The mark keeps
---   later responses from being pinned, such as those of jobs that the origin did not wait for.
+--   later responses from being pinned, such as those of calls that the origin did not wait for.
 -- ARGS: the longest TTL of a response.
 -- Returns: whether pinned responses remain, so that the call must be repeated.
-local MARK_TTL_MS = 3600000 -- marks count against no quota. A job that starts later keeps its response pinned.
+local MARK_TTL_MS = 3600000 -- marks count against no quota. A call that ends later keeps its response pinned.
 local remaining_count = 1000 -- per call, because a script blocks Redis
 
 local replies = for_each_item(2, 1, function(key_offset, arg_offset)

@@ -169,6 +169,20 @@ async def test_response_to_nested_call_is_pinned_until_its_message_succeeds(harn
     assert sum(request.method == "POST" for request in orders.app.requests) == 2
 
 
+async def test_handler_that_sends_only_jobs_has_nothing_to_unpin(harness: Harness) -> None:
+    orders, shop = await harness.start("orders"), await harness.start_client("shop")
+    service = Service("shop", mesh=shop.sdk())
+
+    @service.post("/run")
+    async def run(ctx: Context) -> None:
+        await ctx.mesh.send("orders", "POST /charge")
+
+    await shop.serve(service)
+
+    assert (await orders.result(await orders.send("shop", "POST /run"))).status == 200
+    assert [key for key in harness.redis.keyspace.values if b":origin:" in key] == []
+
+
 async def test_failed_call_without_a_key_leaves_no_pins_that_displace_a_result(harness: Harness) -> None:
     harness.retention = RetentionLimits(max_bytes=100_000)
     orders = await harness.start("orders")
