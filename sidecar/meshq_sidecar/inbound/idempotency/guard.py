@@ -322,7 +322,7 @@ class IdempotencyGuard:
         backoff_seconds = MIN_BACKOFF_SECONDS
         previous: KeyLookup | None = None
         while True:
-            lookup = await self._store.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
+            lookup = await self._poll_key(token, lease_seconds)
             if lookup.state is KeyState.CLAIMED:
                 if await self.job_keys.try_end_abandoned_claim(token.key, token.caller, lookup):
                     continue
@@ -336,6 +336,17 @@ class IdempotencyGuard:
             on_wait()
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+
+    async def _poll_key(self, token: LeaseToken, lease_seconds: float) -> KeyLookup:
+        """Try to acquire a key. That of a nested call can also be complete because an earlier attempt has sent a job."""
+        acquiring = self._store.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
+        if token.is_durable or not token.key.origin:
+            return await acquiring
+        lookup, success = await asyncio.gather(acquiring, self._store.get_key_success(token.caller, token.key))
+        if lookup.state is not KeyState.NEW or success is None or success.expires_ms <= self._clock.mesh_ms():
+            return lookup
+        await self._store.release_key(token.key, token.owner)
+        return KeyLookup(KeyState.NOT_STORED, status=success.status)
 
     def _should_give_up(
         self, token: LeaseToken, waited_seconds: float, lookup: KeyLookup, previous: KeyLookup | None

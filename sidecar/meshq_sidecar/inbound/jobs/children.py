@@ -80,8 +80,10 @@ class AdoptChildren:
 
     def _track(self, attempt_id: str, job: OutboundCall, *, is_child: bool = False) -> AwaitedJob | None:
         handler = self.get_receiver().waiting_handlers.find(attempt_id)
+        if handler is None or job.route.worker is not None:  # an external worker's job has no outcome to wait for
+            return None
         _, major = parse_topic(job.route.topic)
-        return None if handler is None else handler.add(job.id, job.call.address.service, major, is_child=is_child)
+        return handler.add(job.id, job.call.address.service, major, is_child=is_child)
 
     async def _wait(self, job: AwaitedJob, sending: Awaitable[HttpResponse]) -> HttpResponse:
         """Let the handler wait during a send with `wait=N`, and return the response once it has resumed."""

@@ -61,7 +61,7 @@ class JobDuplicates:
             self._guard.end_claim(derive_retry_key(key, hash_credentials(request.headers)), request.id)
         status = None if attempt.outcome is None else attempt.outcome.status
         if request.key_generated and isinstance(decision, Completion):
-            self._guard.end_claim(key, request.id)  # no call and no other body can have it, so its success is enough
+            self._guard.end_claim(key, request.id)  # no other body can have it, so its success is enough
         elif isinstance(decision, Completion | DropRequest) and status is None:
             with suppress(StoreUnavailableError):
                 await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + request.id)
@@ -100,6 +100,8 @@ class JobDuplicates:
                 attempt = self._complete_with(message, result)
             elif isinstance(response, Problem):
                 _omit_callback(attempt)
+            elif not record.result_form:
+                return attempt  # the key's stored response becomes the result again
             attempt.stored = StoredResult()
             return attempt
         turned_away = await self._jobs.try_turn_away(message)

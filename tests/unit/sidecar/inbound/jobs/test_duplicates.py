@@ -3,6 +3,7 @@
 import asyncio
 from base64 import b64encode
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
@@ -255,3 +256,32 @@ async def test_retry_of_a_parent_does_not_repeat_a_child_whose_key_has_expired()
         await mesh.advance(60)
 
         assert ((await job.status()).attempt, len(charges)) == (2, 1)
+
+
+async def test_nested_call_gets_the_result_of_the_job_that_an_earlier_attempt_has_sent(harness: Harness) -> None:
+    billing, shop = await start_pods(harness)
+    await succeed(billing, shop, GENERATED_KEY)
+
+    response = await shop.call("billing", "POST /pay", headers=GENERATED_KEY | {"Meshq-Idempotency-Origin": "0" * 32})
+
+    assert (response.body, len(billing.app.requests)) == (b"receipt", 1)
+
+
+@pytest.mark.parametrize("is_acceptance_late", [False, True])
+async def test_response_of_a_call_becomes_the_expired_result_of_its_duplicate_again(
+    harness: Harness, is_acceptance_late: bool
+) -> None:
+    billing, shop = await harness.start("billing"), await harness.start_client("shop", MESHQ_RESULT_TTL="10s")
+    billing.app.respond_with(201, b"receipt")
+    await shop.call("billing", "POST /pay", headers=KEY)
+    with harness.faults.fill_redis(0.66):  # so that the result lasts only for its guaranteed time
+        job_id = await shop.send("billing", "POST /pay", headers=KEY)
+        await asyncio.sleep(11)
+    assert (await shop.result(job_id)).status == 410
+
+    with harness.faults.outage("store", shop) if is_acceptance_late else nullcontext():
+        await shop.send("billing", "POST /pay", headers=KEY)
+        await asyncio.sleep(1)
+    await asyncio.sleep(2)
+
+    assert ((await shop.result(job_id)).body, len(billing.app.requests)) == (b"receipt", 1)

@@ -1,10 +1,9 @@
 -- Whether the result of a success has expired, but no job has stored its key's success. The key may then have a stored
 -- response, from a request-reply call or from version 1, which the new submission makes the job's result again.
 local function may_have_stored_response(stored, accept, job)
-  local has_lost_result = stored[RESULT_UNTIL_MS] <= accept.created_ms and stored[RESULT_FORM] == ''
-  local has_key = accept.created_ms < stored[FINISHED_MS] + KEY_TTL_MS
-  return stored[STATE] == 'succeeded' and has_lost_result and accept.submission ~= stored[SUBMISSION] and accept.due_ms == 0
-    and has_key and not has_result(job) and not is_duplicate(accept, job)
+  local is_in_time = stored[RESULT_UNTIL_MS] <= accept.created_ms and accept.created_ms < stored[FINISHED_MS] + KEY_TTL_MS
+  local is_repeated = accept.submission ~= '' and accept.submission ~= stored[SUBMISSION] and accept.due_ms == 0
+  return is_in_time and is_repeated and lacks_result(stored, job) and not is_duplicate(accept, job)
 end
 
 function apply.accept(stored, accept, job)

@@ -46,6 +46,11 @@ local function get_outcome(record, report)
 end
 
 function apply.report(stored, report, job)
+  if stored and report.state == 'succeeded' and lacks_result(stored, job) then -- a duplicate has overtaken its `accept`
+    set_result(stored, report, job)
+    stored[REASON] = report.reason
+    return stored
+  end
   if stored and is_superseded(stored, report) then
     return nil
   end

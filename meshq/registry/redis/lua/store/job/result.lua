@@ -7,13 +7,17 @@ local function has_result(job)
   return redis.call('EXISTS', job.key .. RESULT_SUFFIX) == 1
 end
 
+local function lacks_result(record, job)
+  return record[STATE] == 'succeeded' and record[RESULT_FORM] == '' and not has_result(job)
+end
+
 local function get_guaranteed_ms(command, job)
   return command.result_ttl_ms > 0 and command.result_ttl_ms or job.limits.result_ttl_ms
 end
 
 local function may_exceed_guarantee(report)
   if report.result_ttl_ms > 0 then -- its sender may have chosen a short time to save memory
-    return report.key ~= '' and uses_less_than(SHRINK_FILL)
+    return report.submission ~= '' and uses_less_than(SHRINK_FILL)
   end
   -- A history shrinks only as a `noeviction` server fills up. Any other server must be spared when the result is written.
   return get_memory().fill > 0 or uses_less_than(HISTORY_FILL)
