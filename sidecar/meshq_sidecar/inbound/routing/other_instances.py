@@ -116,8 +116,9 @@ class QueueSiblings:
         )
         eligible = [each for each in candidates if self.eligibility.may_take(each, selector=None, side=HEAVIER)]
         if eligible:
-            healthy = [each for each in eligible if not each.consumer_status.is_failing]
-            owner_ids = assign_owners(partition_set, frozenset(each.id for each in healthy or eligible))
+            # A failing instance keeps its share unless it is pausing, because only a message can show its recovery.
+            consuming = [each for each in eligible if not each.consumer_status.is_circuit_open]
+            owner_ids = assign_owners(partition_set, frozenset(each.id for each in consuming or eligible))
             eligible.sort(key=lambda each: each.id != owner_ids[partition])
         subscribers = eligible[:2]
         if self._source.holds_jobs:  # a job can select any release

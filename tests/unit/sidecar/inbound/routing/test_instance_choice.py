@@ -322,6 +322,20 @@ async def test_failing_instance_loses_its_partitions_until_it_recovers(harness: 
     assert len(broken.app.requests) == len(KEYS) // 2
 
 
+async def test_failing_instance_gets_an_ordered_trial_when_its_pause_ends(harness: Harness) -> None:
+    recovered = await start(harness, status=503, seconds=0, MESHQ_RETRY="2:1h", **ORDERED)
+    await send(recovered, count=10)
+    await harness.until(lambda: recovered.metric("meshq_circuit_open"))
+    recovered.app.respond_with(200)
+    await start(harness, **ORDERED)
+    await asyncio.sleep(2)
+
+    await send_ordered(recovered, rounds=1, kind="event")
+    await asyncio.sleep(3)
+
+    assert len(list_requests([recovered], "/event")) == len(KEYS) // 2
+
+
 async def test_later_event_waits_for_one_that_runs_on_an_instance_without_the_broker(harness: Harness) -> None:
     pods = [await start(harness, seconds=25, **ORDERED) for _ in range(2)]
     for _ in range(2):
