@@ -22,6 +22,8 @@ def check_deadline(context: InboundContext, jobs: JobTracker, inner: Serve, mess
     """Check the deadline of a message that has not started before. Raises `StoreUnavailableError`."""
     if not _has_deadline(message):
         return inner(message)
+    if message.request.durable_options.missing_in:  # a 404 uses no attempt, so the record does not show that start
+        return inner(_remove_deadline(message))
     may_be_late_duplicate = jobs.get_key(message) is not None and _get_overdue_ms(context, message) is not None
     if message.source.holds_jobs and message.reply_to and (message.may_have_run or may_be_late_duplicate):
         return _check_unless_started(context, jobs, inner, message)

@@ -64,3 +64,17 @@ async def test_404_of_every_possible_release_is_final(
 
     assert await run_jobs(harness, address) == [("failed", 1)] * 6
     assert sum(len(pod.app.requests) for pod in pods) == runs
+
+
+async def test_ordered_job_has_met_its_deadline_with_a_404(harness: Harness) -> None:
+    old = await start(harness, "1.0.0", 404)
+    old.app.handler = None
+    job_id = await old.send("tickets", headers={"Meshq-Key": "k", "Meshq-Deadline": str(harness.now_ms + 1000)})
+    request = await old.app.next_request()
+    new = await start(harness, "1.1.0", 200)
+    await asyncio.sleep(1)
+
+    request.respond(404)
+    await asyncio.sleep(5)
+
+    assert ((await old.job(job_id))["state"], len(new.app.requests)) == ("succeeded", 1)
