@@ -10,7 +10,7 @@ from meshq.interfaces import HttpExchange
 from meshq.runtime.tasks import run_with_timeout
 from tests.simulation.clients import submit
 from tests.simulation.cluster import Member
-from tests.simulation.history import NEVER, Attempt
+from tests.simulation.history import NEVER, Attempt, Miss
 from tests.simulation.scenario import DEFERRAL_SECONDS
 from tests.support.harness import AppRequest, grpc
 from tests.support.harness.http import STREAM_HEAD
@@ -59,7 +59,14 @@ class Server:
                 body = self._cluster.scenario.get_result(name) if is_job else name.encode()
                 request.respond(status, body, headers=headers)
 
-        if self._history.messages[name].ignores_timeout:
+        message = self._history.messages[name]
+        replica = self._member.replica
+        if not replica.has_path(message):
+            message.misses.append(Miss(self._history.now, replica))
+            self._history.log(f"{name} gets 404 on {replica.name}")
+            request.respond(404)
+            return
+        if message.ignores_timeout:
             request.ignore_disconnect()
         request.on_disconnect(self._start(name, respond, message_id=request.headers.get("Meshq-Message-Id", "")))
 

@@ -44,6 +44,8 @@ class Cluster:
         """Held during a rollout, because a pipeline deploys one release at a time."""
         self.node_lock = asyncio.Lock()
         """Held while Redis's primary or its node is replaced, because Redis has only one primary at a time."""
+        self.job_lock = asyncio.Lock()
+        """Held during the first submission of a job, so that the jobs with one key have a defined order."""
         self.autoscaler: asyncio.Task[None] | None = None
 
     def qualify(self, service: str) -> str:

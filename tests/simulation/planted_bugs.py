@@ -80,6 +80,18 @@ PLANTED_BUGS = {
         f"{INBOUND}.admission.default_limit.DefaultJobLimit.get",
         lambda _: 16,
     ),
+    "quick work admits any route": PlantedBug(
+        invariants.default_job_limit_holds,
+        Scenario.parse(seed=0, options="jobs,routes,slow,defaults"),
+        f"{INBOUND}.admission.default_limit.DefaultJobLimit.build_filter",
+        lambda *_: lambda _: True,
+    ),
+    "404 is final during a rollout": PlantedBug(
+        invariants.dead_letter_has_cause,
+        Scenario.parse(seed=2, options="new-paths,rollout"),
+        f"{INBOUND}.routing.releases.ReleaseRouter.retry_elsewhere",
+        lambda *_: None,
+    ),
     "jobs take every slot": PlantedBug(
         invariants.jobs_leave_a_slot_for_calls,
         Scenario.parse(seed=0, options="jobs,slow,calls"),
@@ -103,6 +115,18 @@ PLANTED_BUGS = {
         Scenario.parse(seed=0, options="schedules,schedule-backlog"),
         "meshq.messaging.jobs.scheduler.Scheduler._is_previous_run_queued",
         _skip,
+    ),
+    "stale unique job starts": _plant_in_lua(
+        invariants.unique_job_does_not_follow_a_later_one,
+        Scenario.parse(seed=32, options="jobs,unique,delay,retry,reject,slow,dead-letters,redis-failover"),
+        correct="if is_forced or not (command.unique",
+        wrong="if true or not (command.unique",
+    ),
+    "key forgets its success": _plant_in_lua(
+        invariants.job_runs_once,
+        Scenario.parse(seed=1, options="idempotency,late-duplicates"),
+        correct="math.max(command.created_ms, command.due_ms) + KEY_TTL_MS",
+        wrong="command.created_ms + KEY_TTL_MS",
     ),
     "outdated job is retried": _plant_in_lua(
         invariants.replaced_job_does_not_start,

@@ -15,7 +15,7 @@ from meshq.core.jobs.updates import MAX_MISSES
 from meshq.messaging.calls import backlog
 from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
 from meshq_sidecar.peer_to_peer import connector, session
-from tests.simulation import apps, filters, operations, schedules, workload
+from tests.simulation import apps, filters, late_duplicates, operations, schedules, workload
 from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_services
 from tests.simulation.faults import FAULTS, PLANNED_FAULTS, WORSE_FAULTS
@@ -45,6 +45,9 @@ PROBABILITIES = {
     "jobs": 0.85,
     "calls": 0.5,
     "filters": 0.7,
+    "late-duplicates": 0.7,
+    "new-paths": 0.7,
+    "routes": 0.5,
     "defaults": 0.5,
     "serial": 0.2,
     "minutes": 0.2,
@@ -60,6 +63,7 @@ ONE_FAULT_PROBABILITY = 0.6
 """The other seeds have about four faults, which suspend most invariants for most of the run."""
 PREREQUISITES = {
     "filters": "events",
+    "late-duplicates": "idempotency",
     "strict": "capture",
     "autoscaler-restart": "autoscaler",
     "peer-faults": "peers",
@@ -102,8 +106,15 @@ def choose_scenario(seed: int) -> Scenario:
 def simulate(harness: Harness, history: History) -> None:
     """Run the history's scenario, and fill in the history."""
 
+    cluster = Cluster(harness, history)
+
     async def run() -> None:
-        cluster = Cluster(harness, history)
+        await asyncio.wait_for(run_load(), MAX_RUN_SECONDS)
+        if history.scenario.has("late-duplicates"):
+            await late_duplicates.deliver_duplicates(cluster)
+            await _wait_until_idle(cluster)
+
+    async def run_load() -> None:
         await _deploy(cluster, patch, volume)
         await asyncio.gather(
             workload.run_workload(cluster),
@@ -118,7 +129,9 @@ def simulate(harness: Harness, history: History) -> None:
         await _record_outcomes(cluster)
 
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as volume:
-        harness.run(lambda: asyncio.wait_for(run(), MAX_RUN_SECONDS), seed=history.scenario.seed)
+        max_seconds = 2 * MAX_RUN_SECONDS + sum(late_duplicates.JUMP_SECONDS)
+        patch.setattr("tests.support.harness.mesh.VIRTUAL_TEST_TIMEOUT_SECONDS", max_seconds)
+        harness.run(run, seed=history.scenario.seed)
 
 
 async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> None:
