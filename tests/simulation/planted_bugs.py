@@ -11,6 +11,7 @@ from meshq.core.delivery.decisions import Completion
 from meshq.core.http.messages import HttpResponse
 from meshq.registry.embedded.functions import FunctionLibrary
 from meshq.registry.redis.scripts import build_library
+from meshq.registry.redis.store.job_prelude import build_job_script
 from meshq_sidecar.inbound.admission.controller import Admission, Slot
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
@@ -32,12 +33,17 @@ class PlantedBug(NamedTuple):
     replacement: Any
 
 
+def _inline_job_constants(code: str) -> str:
+    return build_job_script(code).removeprefix(build_job_script(""))
+
+
 def _plant_in_lua(check: Check, scenario: Scenario, correct: str, wrong: str) -> PlantedBug:
     @cache
     def load_library() -> FunctionLibrary:
         source = build_library()
-        assert correct in source, f"the scripts no longer contain {correct!r}"
-        return FunctionLibrary(source.replace(correct, wrong))
+        old, new = map(_inline_job_constants, (correct, wrong))
+        assert old in source, f"the scripts no longer contain {correct!r}"
+        return FunctionLibrary(source.replace(old, new))
 
     return PlantedBug(check, scenario, "meshq.registry.embedded.server.load_library", load_library)
 
