@@ -60,8 +60,9 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
 
 
 def _may_lack_path(message: Message, outcome: HttpResponse | RequestFailure) -> bool:
-    """Return whether a job has got a 404 that may come from the app's router. A handler can mark its own."""
-    if not (message.source.holds_jobs and message.request.is_job and isinstance(outcome, HttpResponse)):
+    """Return whether a job or a callback has got a 404 that may come from the app's router. A handler can mark its own."""
+    is_job = message.source.holds_jobs and message.request.is_job
+    if not ((is_job or message.source.holds_callbacks) and isinstance(outcome, HttpResponse)):
         return False
     names = (b"meshq-retry", b"meshq-retry-state")
     return outcome.status == HTTPStatus.NOT_FOUND and not any(get_header(outcome.headers, name) for name in names)

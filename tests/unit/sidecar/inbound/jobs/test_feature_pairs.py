@@ -237,7 +237,7 @@ RULES = {
             deploy("1.1.0", service="front"),
             *[Send(name, since_version="1.1.0", has_callback=True) for name in "ab"],
         ],
-        ["0: a starts", "0: b starts", "0: b calls back as succeeded"],
+        ["0: a starts", "0: a calls back as succeeded", "0: b starts", "0: b calls back as succeeded"],
     ),
     "cancellation, replay": Rule(
         [Send("a", statuses=(400,)), cancel("a"), replay("a")],

@@ -78,3 +78,17 @@ async def test_ordered_job_has_met_its_deadline_with_a_404(harness: Harness) -> 
     await asyncio.sleep(5)
 
     assert ((await old.job(job_id))["state"], len(new.app.requests)) == ("succeeded", 1)
+
+
+async def test_callback_for_a_new_path_reaches_the_senders_new_release(harness: Harness) -> None:
+    await start(harness, "1.0.0", 200)
+    old, new = [await harness.start("front", version) for version in ("1.0.0", "1.1.0")]
+    old.app.respond_with(404)
+    new.app.respond_with(200)
+
+    for _ in range(6):
+        await new.send("tickets", headers={"Meshq-Callback": "/on/escalated"})
+    await asyncio.sleep(5)
+
+    assert (len(new.app.requests), await harness.dead_letters("front.v1")) == (6, [])
+    assert old.app.requests
