@@ -25,6 +25,7 @@ CHECKSUMS = {
     "ab8e6b79": "b68d05e436cdcbcfd8f17cf8c053204b119be251dce241275012a43b9bf6c2cb",
     "b87e823c": "31cbeea859825e57ab6f6ce482f9f04c7f750b916f7665b6a027b94d05948e2b",
     "1d6b07f9": "9319ecd9ca6b8998647eae8d7a9de016641dc28a86046c62686478802b0d87f0",
+    "8990e0c4": "c691e19c6d9cd70578a408763f3070428e8ce6ea2a6b16ce400e92f087002f71",
 }
 """The result of `compute_checksum` for each set, oldest first. Never change or remove an entry."""
 NEWEST_SET = list(CHECKSUMS)[-1]
