@@ -363,8 +363,8 @@ def _build_attributes(request: Request, topic: str) -> SpanAttributes:
         "http.request.method": request.method,
         "url.path": request.target.partition(b"?")[0].decode("latin-1"),
     }
-    if request.attempt > 1:
-        attributes["http.request.resend_count"] = request.attempt - 1
+    if request.attempt_number > 1:
+        attributes["http.request.resend_count"] = request.attempt_number - 1
     return attributes
 
 

@@ -104,6 +104,9 @@ def plan_replay(
     if has_operator_user and (dead_letter.is_foreign or (claims_operator and not force)):
         return ReplaySkipped("cannot replay: its sender may be forged. You can show or drop it")
     if request is not None:
+        may_be_forged = has_operator_user and not dead_letter.has_own_values
+        if request.is_durable and (fresh or may_be_forged):
+            request = request.with_delivery(values=None)
         if fresh and not request.streamed_body:
             request = replace(request.to_durable(now_ms), retry_state="").with_delivery(fresh_replay_ms=now_ms)
         return _plan_request_replay(dead_letter, request, target_route, now_ms, force)
@@ -212,6 +215,7 @@ def _reset_request(request: Request, target_route: Route | None, now_ms: int, se
         deferrals=0,
         first_deferred_ms=0,
         excused_failures=0,
+        waits=0,
         missing_in=(),
         replays=request.replays + 1,
         reply_copy_to="",

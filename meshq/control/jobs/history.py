@@ -77,6 +77,7 @@ class JobHistoryTrimmer:
         lost_until_ms = self.clock.mesh_ms() + 1000 * delay_seconds
         for service in services:  # the callers are unknown, so a cancellation also reads a service's own history
             await self.store.update_jobs(service, service, {}, lost_until_ms=lost_until_ms)
+            await self.store.mark_data_loss(service)
 
     async def _fetch_longest_delay(self) -> int:
         """Return the seconds within which every delayed message is due. All services share the delay queues.

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.waits import Wait, parse_wait
 from meshq.core.diagnostics.display import format_location
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure, get_header
@@ -76,6 +77,8 @@ class RetryAfterDelay(NamedTuple):
     """Whether the app has postponed the message with 429 and `Retry-After`. The retry limit does not count this."""
     is_throttled: bool = False
     """Whether a limit has kept the job from starting."""
+    wait: Wait | None = None
+    """Set if the deferral is a job's wait for values."""
 
 
 class Requeue(NamedTuple):
@@ -276,7 +279,7 @@ def decide_after_durable(
         return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter))
     if request.counted_attempts >= retry_policy.attempts:
         return SendToDeadLetters(
-            dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"
+            dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt_number} attempts)"
         )
     return RetryAfterDelay(
         replace(request, attempt=request.attempt + 1), _backoff_seconds(request, retry_policy, jitter)
@@ -298,6 +301,8 @@ def _decide_after_response(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
     retry = replace(request, attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
+    if (wait_header := _get_wait_header(response)) is not None and not request.mirrored:
+        return _decide_wait(retry, wait_header)
     requested_delay = _get_retry_after(response, now_ms)
     if is_deferral(request, response, now_ms) and not request.mirrored:
         durable = request.durable_options
@@ -306,11 +311,38 @@ def _decide_after_response(
         )
         return RetryAfterDelay(retry, requested_delay or 1, is_deferral=True)
     if request.counted_attempts >= retry_policy.attempts:
-        detail = f"the app returned {response.status} on the last of {request.attempt} attempts"
+        detail = f"the app returned {response.status} on the last of {request.attempt_number} attempts"
         return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
     if requested_delay is not None:
         return RetryAfterDelay(retry, requested_delay)
     return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter))
+
+
+def _get_wait_header(response: HttpResponse) -> bytes | None:
+    values = (
+        [value for name, value in response.headers if name.lower() == b"meshq-wait"] if response.status == 429 else []
+    )
+    return b",".join(values) if values else None
+
+
+def _decide_wait(retry: Request, header: bytes) -> RetryAfterDelay | SendToDeadLetters:
+    """Return a brief deferral, which the job's timeouts then extend. A wait is progress, so no earlier failure counts."""
+    try:
+        wait = parse_wait(header.decode("latin-1"))
+    except ValueError as error:
+        return reject_wait(str(error))
+    retry = replace(retry, selector_misses=0, crash_count=0).with_delivery(
+        waits=retry.durable_options.waits + 1,
+        deferrals=retry.attempt - 1,
+        first_deferred_ms=0,
+        excused_failures=0,
+        missing_in=(),
+    )
+    return RetryAfterDelay(retry, delay_seconds=1, is_deferral=True, wait=wait)
+
+
+def reject_wait(reason: str) -> SendToDeadLetters:
+    return SendToDeadLetters(dead_letters.REJECTED, f"Meshq-Wait: {reason}")
 
 
 MAX_EXCUSED_FAILURES = 100
@@ -328,9 +360,11 @@ MAX_DEFERRED_MS = 24 * 3600 * 1000
 
 def is_deferral(request: Request, outcome: HttpResponse | RequestFailure, now_ms: int) -> bool:
     """Return whether the app has postponed a durable message, which is neither a success nor a failure."""
-    if not isinstance(outcome, HttpResponse) or outcome.status != 429 or _get_retry_after(outcome, now_ms) is None:
+    if not isinstance(outcome, HttpResponse) or outcome.status != 429:
         return False
-    return may_defer(request, now_ms)
+    if _get_wait_header(outcome) is not None:
+        return True
+    return _get_retry_after(outcome, now_ms) is not None and may_defer(request, now_ms)
 
 
 def may_defer(request: Request, now_ms: int) -> bool:

@@ -225,7 +225,7 @@ class Journal:
             started_at=started_at,
             ended_at=ended_at,
             topic=topic,
-            attempt=request.attempt,
+            attempt=request.attempt_number,
             replays=request.replays,
             code=code,
             decision=decision_type,

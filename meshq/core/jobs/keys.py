@@ -47,7 +47,7 @@ def parse_key_success(value: bytes) -> KeySuccess | None:
 
 
 def is_claim_active(record: JobRecord | None, claim_expires_ms: int, now_ms: int, *, may_lack_reports: bool) -> bool:
-    """Return whether the job that has claimed a key is about to start, is running, or has a result that waits for room.
+    """Return whether the job that has claimed a key is about to start, is running, or waits for values or for room.
 
     `may_lack_reports` is set after a Redis outage, in which a running job could not renew its lease.
     """
@@ -57,4 +57,5 @@ def is_claim_active(record: JobRecord | None, claim_expires_ms: int, now_ms: int
         return True
     if record is None or record.is_finished:
         return False
-    return record.lease_until_ms > (0 if may_lack_reports else now_ms) or record.limit == WAITS_TO_FINISH
+    is_running = record.lease_until_ms > (0 if may_lack_reports else now_ms)
+    return is_running or record.waits > 0 or record.limit == WAITS_TO_FINISH

@@ -64,7 +64,7 @@ def rebuild_result(job_id: str, record: JobRecord) -> Response:
     """Return the result that a record's `result_form` stands for. That must be a key of `BODIES_BY_FORM`."""
     body = BODIES_BY_FORM[record.result_form]
     headers = [(b"Content-Type", b"application/json")] if body else []
-    return Response(id=job_id, status=record.status, headers=headers, body=body, attempt=max(1, record.attempt))
+    return Response(id=job_id, status=record.status, headers=headers, body=body, attempt=max(1, record.attempt_number))
 
 
 def make_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> Result:
@@ -119,7 +119,7 @@ def make_result(
             headers=filter_response_headers(response.headers, keep_content_length),
             body=response.body,
             served_by=served_by,
-            attempt=request.attempt,
+            attempt=request.attempt_number,
             blob=blob,
         )
     result = replace(result, failure_reason=reason, traceparent=_get_traceparent(request))

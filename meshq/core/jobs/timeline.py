@@ -35,6 +35,7 @@ class AttemptOutcome(StrEnum):
     RETRIED = "retried"
     CANCELLED = "cancelled"
     DEFERRED = "deferred"
+    WAITED = "waited"  # it is stored as `deferred` without a status, which version 1 can read
     REQUEUED = "requeued"
     INTERRUPTED = "interrupted"  # by a drain
     LOST = "lost"  # its holder has stopped reporting
@@ -136,7 +137,7 @@ def list_attempts(record: JobRecord, now_ms: int) -> list[RecordedAttempt]:
         ended_ms = record.lease_until_ms - JOB_LEASE_MS  # the last renewal
     ended_ms = max(ended_ms, record.started_ms)
     latest = RecordedAttempt(
-        number=record.attempt,
+        number=record.attempt_number,
         ready_ms=min(record.ready_ms or record.created_ms, record.started_ms),
         started_ms=record.started_ms,
         ended_ms=ended_ms,
@@ -158,7 +159,7 @@ def _decode_past_attempts(text: str) -> Iterator[RecordedAttempt]:
             ready_ms=started_ms - int(queue_wait),
             started_ms=started_ms,
             ended_ms=ended_ms,
-            outcome=AttemptOutcome(outcome),
+            outcome=AttemptOutcome.WAITED if (outcome, status) == ("deferred", "0") else AttemptOutcome(outcome),
             status=int(status),
             child_waits=_decode_child_waits(child_waits, started_ms, ended_ms),
         )

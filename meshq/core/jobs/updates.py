@@ -112,6 +112,7 @@ class Acquire(_MessageCommand, frozen=True, kw_only=True):
     is_alone: bool = False
     due_ms: int = 0
     """As in the job's `Accept`, which may be late, or may have found no room."""
+    waits: int = 0
 
     def to_report(self) -> Report:
         """Return the report that this command's attempt is running."""
@@ -176,6 +177,16 @@ class Report(_MessageCommand, frozen=True, kw_only=True):
     credentials_hash: str = ""
     """Set if the app has completed a job with a `key`. The report then also stores that key's `KeySuccess`."""
     replaced_by: str = ""
+    waits: int | None = None
+    """Set if the attempt has ended with a wait, which restarts the counts of crashes and interruptions."""
+    waiting_since_ms: int = 0
+    waiting_until_ms: int = 0
+
+
+class Wake(_Command, frozen=True, kw_only=True):
+    """The broker has a message for this attempt of a job that was waiting or in a backoff, so it is queued."""
+
+    attempt: int
 
 
 class Keep(_Command, frozen=True, kw_only=True):
@@ -227,7 +238,7 @@ class Miss(_Command, frozen=True):
     """The job is in no queue. A sidecar may have its message, and that sidecar's next command resets the count."""
 
 
-JobUpdate = Accept | Check | Acquire | Report | Keep | Discard | Cancel | CancelChildren | Defer | Read | Miss
+JobUpdate = Accept | Check | Acquire | Report | Wake | Keep | Discard | Cancel | CancelChildren | Defer | Read | Miss
 
 
 def has_large_result(update: JobUpdate) -> bool:

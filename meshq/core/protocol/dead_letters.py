@@ -159,6 +159,8 @@ class DeadLetterEntry(NamedTuple):
     """The exception that the app reported with its last response."""
     is_foreign: bool = False
     """Whether the record is forged: neither the queue's own service nor an operator has published it."""
+    has_own_values: bool = False
+    """Whether the job's values come from its own service. Those in its caller's message would be forged."""
 
     @property
     def request(self) -> Request | None:
@@ -199,7 +201,7 @@ def parse_dead_letter(
     if isinstance(only_record, DeadLetter):
         entry = _entry_from_record(only_record, stored_in, reply_to)
         if stored_in == topology.LOST_QUEUE:  # any service can get a record into this queue, naming any sender
-            return entry._replace(sender=user)
+            return entry._replace(sender=user, has_own_values=False)
         return entry._replace(is_foreign=_is_foreign_publisher(user, stored_in))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
@@ -215,9 +217,9 @@ def parse_dead_letter(
         sender=user,
         reply_to=reply_to,
     )
-    if stored_in == topology.LOST_QUEUE:
-        return _complete_unroutable_entry(entry, headers)
-    return _complete_from_x_death(entry, headers)
+    complete = _complete_unroutable_entry if stored_in == topology.LOST_QUEUE else _complete_from_x_death
+    entry = complete(entry, headers)
+    return entry._replace(has_own_values=user in (topology.parse_job_service(entry.queue), OPERATOR_NAME))
 
 
 def _join_record(headers: Mapping[str, Any], body: bytes) -> DeadLetter | None:
@@ -286,6 +288,7 @@ def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> Dea
         sender=record.sender,
         reply_to=reply_to,
         truncated=bool(record.original_size),
+        has_own_values=record.has_own_values,
         cause=None if record.cause is None else record.cause.truncated(),
     )
 
@@ -312,7 +315,7 @@ def _complete_from_x_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -
     # Retries are published by the service itself, and carry the original sender in `verified_caller`.
     if entry.sender == service and request.verified_caller:
         entry = entry._replace(sender=request.verified_caller)
-    return entry._replace(attempts=request.attempt)
+    return entry._replace(attempts=request.attempt_number)
 
 
 def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
@@ -327,7 +330,7 @@ def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any
     else:
         detail = "the destination queue no longer existed"
     request = entry.request
-    attempts = None if request is None else request.attempt - 1  # the attempt that was due never started
+    attempts = None if request is None else request.attempt_number - 1  # the attempt that was due never started
     return entry._replace(
         topic=event or _get_queue_topic(queue),
         reason=QUEUE_GONE,

@@ -260,7 +260,7 @@ class Scheduler:
 
     async def _has_started_job_after(self, service: str, created_ms: int) -> bool:
         """Return whether a later job has started, so that the backlog may no longer contain one of that time."""
-        states = frozenset((JobState.RUNNING, JobState.RETRYING, JobState.SUCCEEDED, JobState.FAILED))
+        states = frozenset((JobState.RUNNING, JobState.RETRYING, JobState.WAITING, JobState.SUCCEEDED, JobState.FAILED))
         query = JobQuery(service=service, states=states, since_ms=created_ms + 1, limit=1)
         return bool((await self._store.list_jobs(query, self._clock.mesh_ms())).jobs)
 

@@ -22,6 +22,10 @@ from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 logger = logging.getLogger(__name__)
 
 
+def hash_unique_key(method: str, path: bytes, unique_key: str) -> str:
+    return hash_parts(method.encode(), path, unique_key.encode())
+
+
 class ReplacePredecessor:
     """Middleware for outbound jobs: `inner` publishes the job."""
 
@@ -36,7 +40,7 @@ class ReplacePredecessor:
         request = message.request
         path, _, _ = request.target.partition(b"?")
         unique = Uniqueness(
-            key=hash_parts(request.method.encode(), path, message.unique_key.encode()),
+            key=hash_unique_key(request.method, path, message.unique_key),
             order=f"{self._process_id}:{next(self._numbers)}",
         )
         return self._send_and_replace(inner, replace(message, request=request.with_delivery(unique=unique)))

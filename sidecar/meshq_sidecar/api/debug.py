@@ -113,7 +113,7 @@ class TraceApi:
                     "step": "at-app" if held.is_running else "fetched",
                     "at": to_mesh_time(held.since),
                     "topic": held.topic,
-                    "attempt": held.request.attempt,
+                    "attempt": held.request.attempt_number,
                     "streaming": held.is_streaming,
                 }
 

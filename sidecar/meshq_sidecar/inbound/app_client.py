@@ -272,7 +272,7 @@ class AppClient:
     def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:
         mesh_headers = [
             (b"Meshq-Message-Id", request.id.encode()),
-            (b"Meshq-Attempt", b"%d" % request.attempt),
+            (b"Meshq-Attempt", b"%d" % request.attempt_number),
             *_build_origin_headers(source.topic, request.event, sender),
         ]
         if request.deadline_ms is not None:

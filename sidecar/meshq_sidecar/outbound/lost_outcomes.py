@@ -65,7 +65,8 @@ class LostOutcomeDetector:
     async def _sweep(self, callee: str, cutoff_ms: int) -> None:
         """Write a `Miss` for each job that was created up to `cutoff_ms`, is due, and cannot be in a backlog."""
         now_ms = self.sender.clock.mesh_ms()
-        states = frozenset((JobState.QUEUED, JobState.RETRYING))  # `queued` includes ended delays and expired leases
+        # `queued` includes ended delays and expired leases.
+        states = frozenset((JobState.QUEUED, JobState.RETRYING, JobState.WAITING))
         query = JobQuery(service=callee, caller=self.sender.service, states=states)
         may_have_backlog: dict[frozenset[int], bool] = {}
         async for page in iter_job_pages(self.store, query, now_ms):

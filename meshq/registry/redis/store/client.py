@@ -7,6 +7,8 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     response:{quota}:<callee>:<id>           the key's response (put_response.lua)
     signing:{<caller>}:keys                  the keys that signed its jobs (add_member.lua)
     checkpoint:{<callee>}:job:<id>, :index   a job's checkpoint, and the index of all (put_job_checkpoint.lua)
+    checkpoint:{<callee>}:values:<id>        a job's values, and the copy of its message (use_job_values.lua)
+    checkpoint:{<callee>}:data-loss          a mark that waiting jobs may lack their records
     leader:{<name>}                          a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset, a checkpoint, a schedule's cursor, or a mark of recent calls
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
@@ -35,6 +37,8 @@ import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
     LARGE_RESPONSE_BYTES,
@@ -60,6 +64,7 @@ from meshq.core.jobs.record import (
 )
 from meshq.core.jobs.result_room import BlockedParent, LinePlace, ResultClass, Room
 from meshq.core.jobs.updates import JobReply, JobUpdate
+from meshq.core.jobs.values import MAX_TIMER_SECONDS, MAX_VALUES_BYTES, ValuesCommand, ValuesReply, ValuesStatus
 from meshq.interfaces import KeyLookup, KeyState, StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
 from meshq.registry.redis.client.connection import RedisCommand, RedisEndpoint, limit_call
@@ -357,6 +362,33 @@ class RedisStore:
 
     async def delete_job_checkpoint(self, service: str, job_id: str) -> None:
         await self._batcher.call("delete_job_checkpoint", service, self._get_checkpoint_keys(service, job_id))
+
+    async def use_job_values(self, service: str, job_id: str, command: ValuesCommand) -> ValuesReply:
+        keys = [f"{self._key_prefix}:checkpoint:{{{service}}}:values:{job_id}"]  # every service's user may write it
+        table = msgspec.to_builtins(command, builtin_types=(bytes,))
+        args = (table, MAX_VALUES_BYTES, _to_ms(self._retention_limits.unfinished_job_ttl))
+        ((status, items, copy),) = await self._batcher.call("use_job_values", service, keys, args)
+        if status == b"full":
+            raise StoreFullError(FULL_MESSAGE)
+        texts = [item.decode(errors="replace") for item in items]
+        return ValuesReply(ValuesStatus(status.decode()), dict(zip(texts[::2], texts[1::2], strict=True)), copy or b"")
+
+    async def find_received_job(self, service: str, job_id: str) -> ListedJob | None:
+        return await self.jobs.find_received(service, job_id)
+
+    async def find_unique_jobs(self, service: str, unique_key: str) -> list[ListedJob]:
+        return await self.jobs.find_unique(service, unique_key)
+
+    async def mark_data_loss(self, service: str) -> None:
+        args = (b"1", _to_ms(MAX_TIMER_SECONDS))
+        if await self._batcher.call("put", service, [self._get_data_loss_key(service)], args) != [True]:
+            raise StoreFullError(FULL_MESSAGE)
+
+    async def has_lost_data(self, service: str) -> bool:
+        return await self._batcher.call("get", service, [self._get_data_loss_key(service)]) != [False]
+
+    def _get_data_loss_key(self, service: str) -> str:
+        return f"{self._key_prefix}:checkpoint:{{{service}}}:data-loss"
 
     def _get_checkpoint_keys(self, service: str, job_id: str) -> list[str]:
         prefix = f"{self._key_prefix}:checkpoint:{{{service}}}"

@@ -18,6 +18,7 @@ from meshq.core.jobs.record import (
     NO_PERCENT,
     RUN_DIGITS,
     UNREADABLE_RECORD,
+    WAITING_PREFIX,
     JobRecord,
     JobState,
 )
@@ -35,7 +36,7 @@ from meshq.core.jobs.updates import (
 )
 
 _START_PARTS = ("key", "unique_order", "start")
-_COMMAND_PARTS = ("result", "accept", "replace", "acquire", "report", "cancel", "defer", "miss")
+_COMMAND_PARTS = ("result", "accept", "replace", "acquire", "report", "wake", "cancel", "defer", "miss")
 JOB_SCRIPT_PARTS = {
     "update_jobs": ("decode", "record", *_START_PARTS, *_COMMAND_PARTS, "history", "postponed", "unreadable"),
     "trim_jobs": ("decode", "record", "history"),
@@ -46,7 +47,7 @@ RESULT_SUFFIX = ":result"
 """Turns the key of a job's record into that of its result."""
 MAX_CHANGE_ENTRIES = 256
 """The length of a history's stream of changes. An entry covers one batch of writes, so this lasts about 1 s under load."""
-_SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path")
+_SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path", "reason")
 RECORD_HEADER = 0xDC
 """The first byte of a MessagePack array with 16 or more items. Two bytes with its length follow."""
 _ARRAY_HEADER_BYTES = 3
@@ -100,6 +101,7 @@ def build_job_script(source: str) -> str:
         "RESULT_SUFFIX": json.dumps(RESULT_SUFFIX),
         "RUN_DIGITS": RUN_DIGITS,
         "SUCCESSOR_GRACE_MS": SUCCESSOR_GRACE_MS,
+        "WAITING_PREFIX": json.dumps(WAITING_PREFIX),
         "WAITS_TO_FINISH": json.dumps(WAITS_TO_FINISH),
         "UNREADABLE_RECHECK_MS": UNREADABLE_RECHECK_SECONDS * 1000,
         "UNREADABLE_RECORD": json.dumps(UNREADABLE_RECORD),

@@ -30,7 +30,7 @@ ID. A gap records that jobs were evicted or never written, so that a listing can
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -161,6 +161,7 @@ class RedisJobHistory:
         self._callee_due_at: dict[str, float] = {}
         """When each history's service should next be added to its caller's callees, in the event loop's time."""
         self._found_callees: set[str] = set()
+        self._found_callers: set[str] = set()
 
     def _encode_limits(self, other_jobs: int) -> bytes:
         retention = self._retention
@@ -239,6 +240,39 @@ class RedisJobHistory:
             if record is not None:
                 return ListedJob(job_id, service, caller, record)
         return None
+
+    async def find_received(self, service: str, job_id: str) -> ListedJob | None:
+        def find(callers: Iterable[str]) -> str:
+            return next((caller for caller in callers if is_job_between(job_id, caller, service)), "")
+
+        caller = find(self._found_callers) or find(await self._list_callers(service))
+        if caller and len(self._found_callers) < MAX_REMEMBERED_SHARES:
+            self._found_callers.add(caller)
+        record = await self.get(service, caller, job_id) if caller else None
+        return None if record is None else ListedJob(job_id, service, caller, record)
+
+    async def _list_callers(self, service: str) -> list[str]:
+        return [history.partition("/")[2] for history in await self._list_histories(JobQuery(service=service))]
+
+    async def find_unique(self, service: str, unique_key: str) -> list[ListedJob]:
+        callers = await self._list_callers(service)
+        jobs = await asyncio.gather(*(self._find_unique_from(service, caller, unique_key) for caller in callers))
+        return [job for job in jobs if job is not None]
+
+    async def _find_unique_from(self, service: str, caller: str, unique_key: str) -> ListedJob | None:
+        """Read both of the key's entries, because a job whose `Replace` was lost is only in the second."""
+        history = f"{service}/{caller}"
+        key = f"{self._record_prefix(history)}unique:{unique_key}"
+        entry, started = await self._batcher.call("get", history, [key, f"{key}:started"], item_count=2)
+        words = [*(entry or b"").split()[1:2], started or b""]
+        jobs = [
+            ListedJob(job_id, service, caller, record)
+            for job_id in dict.fromkeys(word.decode(errors="replace") for word in words)
+            if is_job_between(job_id, caller, service) and (record := await self.get(service, caller, job_id))
+        ]
+        current = [job for job in jobs if not job.record.replaced_by]
+        latest = max(current, key=lambda job: job.record.created_ms, default=None)
+        return None if latest is None or latest.record.is_finished or latest.record.is_cancelled else latest
 
     async def list_callees(self, caller: str) -> set[str]:
         """Combine two lists, because each can lack a name.

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from meshq.core.jobs.results import Result
 from meshq.core.names import OPERATOR_NAME
-from meshq.core.protocol.message import AttemptKey, Request
+from meshq.core.protocol.message import AttemptKey, CarriedValues, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, UnsupportedWireVersionError
 from meshq.core.protocol.topology import parse_published_event
 from meshq.core.protocol.wire import DecodeError
@@ -77,6 +77,8 @@ def normalize_request(context: InboundContext, delivery: Delivery, request: Requ
             request = replace(request, id=get_stable_message_id(request))
     if request.durable_options.held is not None and delivery.user_id != context.broker.user:
         request = request.with_delivery(held=None)  # a caller must not jump the line by posing as the dispatcher
+    if request.durable_options.values is not None and not _is_own(context, delivery):
+        request = request.with_delivery(values=CarriedValues())  # nor forge the result of a step
     return request
 
 

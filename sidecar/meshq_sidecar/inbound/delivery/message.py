@@ -63,6 +63,11 @@ class Message(Struct, frozen=True, kw_only=True):
         is_republished = request.attempt > 1 or request.replays or request.crash_count or request.durable_options.hops
         return bool(is_republished or self.handle.delivery.redelivered)
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the message is a job that can be suspended. An ordered one would block its partition."""
+        return self.source.holds_jobs and bool(self.reply_to) and not self.source.ordered
+
     def get_arrival(self, clock: Clock) -> Arrival | None:
         """Return a durable message's earliest known arrival at its present queue, or None without a reliable time."""
         queue = self.handle.delivery.queue
@@ -105,6 +110,8 @@ class Attempt(Struct):
     """The result of a job that the app has completed, once a layer has needed it."""
     stored: StoredResult | None = None
     """The form in which that result has room."""
+    has_all_values: bool = False
+    """Whether `request` has all values of a job that is dead-lettered, so that Redis need not keep them for a replay."""
     earlier_success: KeySuccess | None = None
     """How and when the job has succeeded, if only its idempotency key still shows that."""
 

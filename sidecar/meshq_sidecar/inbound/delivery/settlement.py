@@ -90,7 +90,9 @@ class Settlement:
         detail = f"the message was processed, but publishing its result is not permitted: {denial}"
         decision = SendToDeadLetters(dead_letters.UNSENDABLE, detail)
         delivery = message.handle.delivery
-        record = self._build_dead_letter(delivery, result.id, publication.body, decision, message.request.attempt)
+        record = self._build_dead_letter(
+            delivery, result.id, publication.body, decision, message.request.attempt_number
+        )
         record = replace(record, queue=message.reply_to)
         await self._publish_dead_letter(delivery, message.source, record, is_reported=True)
 
@@ -177,7 +179,7 @@ class Settlement:
             message_id=request.id,
             kind="retry",
             reply_to=delivery.reply_to,
-            priority=priority or _get_own_priority(request, delivery),
+            priority=priority or get_own_priority(request, delivery),
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             due_at = self._outbound.clock.monotonic() + delay_seconds
@@ -193,9 +195,10 @@ class Settlement:
                 message_id=request.id,
                 body=body,
                 decision=_RETRY_TOO_LARGE,
-                attempts=message.request.attempt,
+                attempts=message.request.attempt_number,
                 sender=request.verified_caller,
             )
+            record = replace(record, has_own_values=_has_values(request))
             await self._publish_dead_letter(delivery, message.source, record)
 
     def defer_unsupported_version(self, delivery: Delivery, source: QueueSource, reason: str, since_ms: int) -> None:
@@ -229,7 +232,7 @@ class Settlement:
         has_run = decision.reason in _REASONS_AFTER_ATTEMPT
         delivery = message.handle.delivery
         source = message.source
-        attempts = request.attempt if has_run else request.attempt - 1
+        attempts = request.attempt_number if has_run else request.attempt_number - 1
         body = _get_replayable_body(delivery, request)
         record = self._build_dead_letter(
             delivery=delivery,
@@ -239,6 +242,7 @@ class Settlement:
             attempts=attempts,
             sender=message.sender.verified_name,
         )
+        record = replace(record, has_own_values=_has_values(request))
         if source.format is not None:
             external = source.format.encode_dead_letter(request, decision, attempts)
             if external is not None and await self._dead_letter_externally(external, source):
@@ -409,7 +413,7 @@ _TOO_MANY_REQUEUES = SendToDeadLetters(
 )
 
 
-def _get_own_priority(request: Request, delivery: Delivery) -> int | None:
+def get_own_priority(request: Request, delivery: Delivery) -> int | None:
     held = request.durable_options.held
     return delivery.priority if held is None else held.priority
 
@@ -420,4 +424,8 @@ def _get_message_id(delivery: Delivery) -> str:
 
 def _get_replayable_body(delivery: Delivery, request: Request) -> bytes:
     """Return the delivered body, unless a dead-letter replay could not restore `request` from it."""
-    return encode(request) if request.native or request.retry_state else delivery.body
+    return encode(request) if request.native or request.retry_state or _has_values(request) else delivery.body
+
+
+def _has_values(request: Request) -> bool:
+    return request.is_durable and request.durable_options.values is not None

@@ -64,13 +64,20 @@ class JobDuplicates:
             self._guard.end_claim(key, request.id)  # no other body can have it, so its success is enough
         elif isinstance(decision, Completion | DropRequest) and status is None:
             with suppress(StoreUnavailableError):
-                await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + request.id)
+                await self._end_claim_if_finished(key, message)
         elif status is not None and is_completed(status) and _has_completed(decision):
             self._guard.end_claim(key, request.id, status)
         else:
             state = get_retry_state(attempt.outcome) if isinstance(attempt.outcome, HttpResponse) else ""
             self._guard.end_claim(key, request.id, retry_state=state or request.retry_state)
         return attempt
+
+    async def _end_claim_if_finished(self, key: IdempotencyKey, message: Message) -> None:
+        """A job continues after the timer of an earlier wait has been dropped."""
+        job_id = message.request.id
+        record = await self._context.store.get_job(self._service, message.sender.name, job_id)
+        if record is None or record.is_finished:
+            await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + job_id)
 
     async def share_success(self, inner: Serve, message: Message) -> Attempt:
         """Find the result for a job that a lower layer has completed without the app, as a duplicate."""

@@ -36,6 +36,7 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.delivery.idempotency import IdempotencyKey, build_key, should_deduplicate
 from meshq.core.delivery.principal import hash_credentials
+from meshq.core.delivery.waits import Wait
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse, RequestFailure
 from meshq.core.jobs.record import (
@@ -43,6 +44,7 @@ from meshq.core.jobs.record import (
     CANCELLED_BY_OPERATOR,
     CANCELLED_BY_PURGE,
     RESULT_NOT_STORED,
+    WAITING_PREFIX,
     JobRecord,
     JobState,
     Progress,
@@ -123,8 +125,15 @@ class _RunningAttempt:
     """The stored checkpoint that its first save has replaced, or "" if there was none. None before that save."""
     last_offered: str = ""
     """What the app has last tried to save."""
-    has_advanced: bool = False
+    has_new_checkpoint: bool = False
     """Whether the stored checkpoint differs from `resumed_from`."""
+    has_new_value: bool = False
+    is_at_app: bool = True
+    """False once the app has responded, while the job still has its lease."""
+
+    @property
+    def has_advanced(self) -> bool:
+        return self.has_new_checkpoint or self.has_new_value
 
     @property
     def excused_request(self) -> Request:
@@ -148,6 +157,8 @@ class TrackedJob:
     attempt: _RunningAttempt | None = None
     cancelled_by: str = ""
     replaced_by: str = ""
+    has_used_values: bool = False
+    """Whether the app has read or written a value here, which has restored those of the message."""
     failure: SendToDeadLetters | None = None
     """Why this sidecar has aborted the running attempt for good."""
     is_interrupted: bool = False
@@ -222,6 +233,10 @@ class JobTracker:
             if job.lease_report is not None:
                 released = replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE)
                 self._release_lease(job, replace(released, is_interrupted=self._is_being_drained(job)))
+
+    def get(self, message: Message) -> TrackedJob | None:
+        """Return the job of a message that has a record."""
+        return self._jobs.get(message.handle)
 
     def get_key(self, message: Message) -> IdempotencyKey | None:
         """Return the idempotency key of a job that has one, and has a record."""
@@ -366,7 +381,7 @@ class JobTracker:
             return await self._run(inner, message, job, has_predecessor=request.attempt > 1)
         if reply.decision is StartDecision.START:
             return await self._continue_from_record(
-                inner, message, job, running, reply.record or JobRecord(attempt=request.attempt)
+                inner, message, job, running, reply.record or JobRecord(attempt=request.attempt, waits=command.waits)
             )
         self._release_lease(job, report=None)
         if reply.decision is StartDecision.FULL:
@@ -400,6 +415,7 @@ class JobTracker:
         request = request.with_delivery(
             deferrals=max(options.deferrals, record.deferrals),
             excused_failures=max(options.excused_failures, record.excused_failures),
+            waits=record.waits,
         )
         decision = self._decide_after_crash(request, record.crashes) if record.crashes else None
         if record.interruptions >= MAX_INTERRUPTIONS:
@@ -412,7 +428,10 @@ class JobTracker:
 
     async def _run(self, inner: Serve, message: Message, job: TrackedJob, *, has_predecessor: bool) -> Attempt:
         job.attempt = running = _RunningAttempt(message.request, has_predecessor)
-        attempt = await inner(message)
+        try:
+            attempt = await inner(message)
+        finally:
+            running.is_at_app = False
         if running.has_advanced:
             attempt.request = excuse_failures(attempt.request)
         return attempt
@@ -498,7 +517,15 @@ class JobTracker:
         assert running is not None
         if running.resumed_from is None:
             running.resumed_from = replaced_text
-        running.has_advanced = json_text != running.resumed_from
+        running.has_new_checkpoint = json_text != running.resumed_from
+        self._report_advance(job, running)
+
+    def on_value_saved(self, job: TrackedJob) -> None:
+        assert job.attempt is not None
+        job.attempt.has_new_value = True
+        self._report_advance(job, job.attempt)
+
+    def _report_advance(self, job: TrackedJob, running: _RunningAttempt) -> None:
         if running.has_predecessor and job.lease_report and job.lease_report.has_advanced != running.has_advanced:
             excused = running.excused_request.durable_options.excused_failures
             self._report(job, replace(job.lease_report, has_advanced=running.has_advanced, excused_failures=excused))
@@ -585,9 +612,7 @@ class JobTracker:
         Return None if the job may start.
         """
         if request.counted_attempts > self._context.get_retry_policy(request).attempts:
-            detail = (
-                f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
-            )
+            detail = f"the instance died during the last of {request.attempt_number - 1} attempts: check its memory and disk limits"
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
         if is_poison_candidate(request) or lost_holders < CRASHES_BEFORE_ISOLATION:
             return None
@@ -619,6 +644,7 @@ class JobTracker:
             attempt=request.attempt,
             is_alone=self._is_alone(request),
             due_ms=get_due_ms(request),
+            waits=request.durable_options.waits,
         )
 
     def _report_attempt(self, job: TrackedJob, attempt: Attempt) -> None:
@@ -665,11 +691,13 @@ class JobTracker:
                 waiting = replace(released, limit=attempt.waits_for, result_bytes=attempt.needed_bytes, cause="")
                 waiting = replace(waiting, next_attempt=attempt.request.attempt, due_ms=now_ms + delay_seconds * 1000)
                 self._release_lease(job, replace(waiting, state=JobState.QUEUED))
-            case RetryAfterDelay(retry, delay_seconds):
+            case RetryAfterDelay(retry, delay_seconds, wait=wait):
                 released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable_options.deferrals)
                 due_ms = now_ms + delay_seconds * 1000
-                cause = _describe_cause(attempt.outcome)
-                self._release_lease(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
+                retrying = replace(
+                    released, state=JobState.RETRYING, due_ms=due_ms, cause=_describe_cause(attempt.outcome)
+                )
+                self._release_lease(job, retrying if wait is None else _with_wait(retrying, wait, retry))
             case _:
                 self._release_lease(
                     job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome))
@@ -793,6 +821,19 @@ def _with_result(report: Report, stored: StoredResult) -> Report:
     if report.state is JobState.SUCCEEDED and stored.encoded is None and not stored.form:
         return replace(report, reason=RESULT_NOT_STORED)  # it is ignored if the job still has an earlier result
     return replace(report, result=stored.encoded, result_bytes=stored.charged_bytes, result_form=stored.form)
+
+
+def _with_wait(report: Report, wait: Wait, timer: Request) -> Report:
+    return replace(
+        report,
+        reason=WAITING_PREFIX + ",".join(wait.timeouts_ms),
+        waits=timer.durable_options.waits,
+        waiting_since_ms=wait.since_ms,
+        waiting_until_ms=wait.until_ms,
+        status=_NO_STATUS,
+        cause="",
+        excused_failures=0,
+    )
 
 
 def _get_recheck_seconds(record: JobRecord, now_ms: int) -> int:

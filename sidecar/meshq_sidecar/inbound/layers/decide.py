@@ -11,9 +11,11 @@ from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import (
     Completion,
     Requeue,
+    RetryAfterDelay,
     SendToDeadLetters,
     decide_after_durable,
     decide_after_rejection,
+    reject_wait,
 )
 from meshq.core.errors import ProblemError
 from meshq.core.http.messages import FailureKind, HttpResponse, RequestFailure, get_header
@@ -21,6 +23,11 @@ from meshq.core.protocol.topology import parse_subscription_name
 from meshq_sidecar.inbound.admission.limits import SLOW_JOB_SECONDS
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
+
+_WAIT_REFUSAL = (
+    "only a job without an ordering key can wait, and no event, callback or message from an external client: let this "
+    "handler send such a job"
+)
 
 
 async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -55,6 +62,8 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
         now_ms=now_ms,
         shared_failure=is_shared_failure,
     )
+    if isinstance(decision, RetryAfterDelay) and decision.wait is not None and not message.can_wait:
+        decision = reject_wait(_WAIT_REFUSAL)
     attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
     return attempt
 

@@ -163,7 +163,7 @@ class Telemetry:
                 request.event or format_request(request.method, request.target),
                 request.id,
                 _describe_outcome(outcome),
-                decision.request.attempt,
+                decision.request.attempt_number,
                 decision.delay_seconds,
             )
         self._counters.record_failure(topic, outcome)

@@ -27,6 +27,7 @@ function apply.acquire(stored, command, job)
   set_holder(record, command)
   record[STATE] = 'running'
   record[ATTEMPT] = attempt
+  record[WAITS] = math.max(record[WAITS], command.waits)
   record[READY_MS] = math.max(record[READY_MS], command.due_ms)
   record[STARTED_MS] = command.acquired_ms
   record[PROGRESS_PERCENT] = NO_PERCENT

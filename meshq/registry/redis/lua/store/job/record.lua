@@ -53,7 +53,7 @@ local function end_attempt(record, ended_ms, outcome, status)
   if record[ATTEMPT] == 0 or started_ms == 0 or record[PAST_ATTEMPTS]:find(format_int(started_ms) .. ' ', 1, true) then
     return false
   end
-  add_past_attempt(record, record[ATTEMPT], started_ms, ended_ms, outcome, status)
+  add_past_attempt(record, math.max(1, record[ATTEMPT] - record[WAITS]), started_ms, ended_ms, outcome, status)
   return true
 end
 

@@ -44,6 +44,15 @@ local function plan_replacement(history, id, replace, previous_id, series_ms)
   return is_cancelled and series_ms or replace.created_ms, previous_id, mark_replaced
 end
 
+-- A job that waits for a year outlasts its entry, and possibly Redis's data.
+local function renew_unique_entry(history, id, record)
+  local key = get_unique_entry_key(history, record[UNIQUE_KEY])
+  local latest_id, _, value = read_unique_entry(key)
+  if not value or latest_id == id then
+    redis.call('SET', key, value or format_int(record[CREATED_MS]) .. ' ' .. id, 'PX', history.limits.unfinished_ttl_ms)
+  end
+end
+
 local function delete_unique_entry(history, id, record)
   local key = get_unique_entry_key(history, record[UNIQUE_KEY])
   if read_unique_entry(key) == id then

@@ -85,6 +85,12 @@ function apply.report(stored, report, job)
     end_attempt(record, report.finished_ms or now, outcome, report.status or 0)
     record[READY_MS] = math.max(record[READY_MS], report.due_ms)
   end
+  if report.waits then
+    record[WAITS] = report.waits
+    record[ATTEMPT] = report.next_attempt -- so that its number stays the same
+    record[CRASHES], record[INTERRUPTIONS] = 0, 0
+    record[WAITING_SINCE_MS], record[WAITING_UNTIL_MS] = report.waiting_since_ms, report.waiting_until_ms
+  end
   -- The job can be submitted again between its failure and this report, and that message will restart it.
   -- A cancellation must also cover a slightly earlier submission, whose `acquire` would restart the job.
   local tolerance_ms = record[CANCELLED_BY] ~= '' and record[RESUBMITTED_MS] > 0 and CLOCK_TOLERANCE_MS or 0

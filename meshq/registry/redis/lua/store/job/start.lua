@@ -47,8 +47,8 @@ local function decide_by_record(stored, command)
     return 'cancelled'
   elseif awaits_retry(stored, command.attempt) then
     return 'elsewhere'
-  elseif stored[LIMIT] == WAITS_TO_FINISH and command.submission ~= stored[SUBMISSION] then
-    return 'elsewhere'
+  elseif (stored[LIMIT] == WAITS_TO_FINISH or stored[WAITS] > 0) and command.submission ~= stored[SUBMISSION] then
+    return 'elsewhere' -- the other submission's message has the job's result or its values
   end
   return 'start'
 end

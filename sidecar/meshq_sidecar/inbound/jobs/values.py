@@ -1,0 +1,105 @@
+"""Reads and writes the values of the jobs that this service runs (`meshq.core.jobs.values`)."""
+
+import asyncio
+
+from meshq.core.errors import Code, problem_error
+from meshq.core.jobs.record import ListedJob
+from meshq.core.jobs.values import Load, Put, Resumption, ValuesReply, ValuesStatus, make_placeholder
+from meshq.core.registry.instances import Snapshot
+from meshq.interfaces import Publication, PublishOutcome, StoreUnavailableError
+from meshq.messaging.jobs.wake import publish_copy, wake_job
+from meshq.messaging.publisher import RetryWindow
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery.message import Message
+from meshq_sidecar.inbound.jobs.results import WRITE_RETRY_SECONDS
+from meshq_sidecar.inbound.jobs.tracker import JobTracker, TrackedJob
+
+_WAKE_RETRIES = RetryWindow(dict.fromkeys((PublishOutcome.UNAVAILABLE, PublishOutcome.UNKNOWN), 10.0))
+
+
+class JobValues:
+    """The values of this service's jobs, wherever they run. Every method may raise `StoreUnavailableError`."""
+
+    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._store = context.store
+        self._service = context.identity.service
+        self._epoch = ""
+        self._unrecorded_losses = 0
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        if snapshot.epoch and self._epoch not in ("", snapshot.epoch):
+            self._unrecorded_losses += 1
+            self._context.tasks.start(self._record_data_loss(), "record a loss of data")
+        self._epoch = snapshot.epoch or self._epoch
+
+    async def _record_data_loss(self) -> None:
+        while True:
+            try:
+                await self._store.mark_data_loss(self._service)
+            except StoreUnavailableError:
+                await asyncio.sleep(WRITE_RETRY_SECONDS)
+            else:
+                self._unrecorded_losses -= 1
+                return
+
+    async def may_lack_jobs(self) -> bool:
+        """Return whether a job without a record may still be waiting. After an outage, a loss may be unnoticed so far."""
+        is_unsure = self._unrecorded_losses > 0 or self._context.outages.is_ongoing
+        return is_unsure or await self._store.has_lost_data(self._service)
+
+    def find_running(self, job_id: str) -> TrackedJob | None:
+        """Return a job whose app is running in this instance, and which is not being cancelled."""
+        job = self._jobs.find_running(job_id)
+        is_at_app = job is not None and job.attempt is not None and job.attempt.is_at_app
+        return job if job is not None and is_at_app and not job.cancelled_by else None
+
+    async def find(self, job_id: str) -> ListedJob | None:
+        return await self._store.find_received_job(self._service, job_id)
+
+    async def find_unique(self, unique_key: str) -> list[ListedJob]:
+        return await self._store.find_unique_jobs(self._service, unique_key)
+
+    async def load(self, job_id: str, running: TrackedJob | None) -> ValuesReply:
+        if running is None:
+            return await self._store.use_job_values(self._service, job_id, Load())
+        reply = await self._store.use_job_values(
+            self._service, job_id, Load(resumption=get_resumption(running.message))
+        )
+        running.has_used_values = True
+        return reply
+
+    async def save(self, job: TrackedJob, name: str, text: str) -> ValuesStatus:
+        """Write a value of a job that is running here. A new one is progress, as a new checkpoint is."""
+        resumption = None if job.has_used_values else get_resumption(job.message)
+        put = Put(name=name, text=text, placeholder=make_placeholder(text), resumption=resumption)
+        reply = await self._store.use_job_values(self._service, job.message.request.id, put)
+        job.has_used_values = True
+        if reply.status is ValuesStatus.CREATED:
+            self._jobs.on_value_saved(job)
+        return reply.status
+
+    async def signal(self, job: ListedJob, name: str, text: str) -> ValuesStatus:
+        """Write a value of any other job, and wake it if it waits for that. Raises `ProblemError` without a confirm."""
+        put = Put(name=name, text=text, placeholder=make_placeholder(text))
+        reply = await self._store.use_job_values(self._service, job.id, put)
+        if reply.copy:
+            await publish_copy(self._store, self._publish, self._service, job.caller, reply)
+        return reply.status
+
+    async def wake(self, job: ListedJob) -> bool:
+        """See `wake_job`."""
+        return await wake_job(self._store, self._publish, job)
+
+    async def _publish(self, copy: Publication) -> None:
+        outcomes = await self._context.publisher.publish(copy, _WAKE_RETRIES)
+        if outcomes[-1] is not PublishOutcome.CONFIRMED:
+            raise problem_error(Code.UNAVAILABLE, "the broker has not confirmed the job's wake: repeat the request")
+
+
+def get_resumption(message: Message) -> Resumption:
+    options = message.request.durable_options
+    return Resumption(
+        fields={} if options.values is None else options.values.fields, fresh_replay_ms=options.fresh_replay_ms
+    )
