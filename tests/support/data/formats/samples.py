@@ -23,6 +23,7 @@ from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
     Arrival,
+    CarriedValues,
     DeadLetter,
     DurableOptions,
     ErrorReply,
@@ -97,6 +98,8 @@ JOB = Request(
         discards_result=True,
         unique=Uniqueness(key="0c1d", order="0e2f:3", is_forced=True),
         line_ticket=10,
+        waits=1,
+        values=CarriedValues(fields={"draft": "[1]", "@approval": "9 8"}),
         excused_failures=2,
         missing_in=("0a1b",),
     ),
@@ -146,6 +149,7 @@ MESSAGES: list[Record] = [
         status=503,
         excerpt=b"busy\xff",
         cause=Cause(type="KeyError", message="'sku'", location="orders.py:6 in create", traceback="Traceback\n"),
+        has_own_values=True,
     ),
 ]
 
@@ -220,6 +224,9 @@ JOB_RECORD = JobRecord(
     excused_failures=2,
     unique_order="0e2f:3",
     sender="sender",
+    waits=1,
+    waiting_since_ms=NOW_MS + 11,
+    waiting_until_ms=NOW_MS + 12,
 )
 CHECKPOINT = JobCheckpoint(
     json_text='{"page": 7}', etag="etag", saved_ms=NOW_MS + 1, submission="submission", fresh_replay_ms=NOW_MS + 2

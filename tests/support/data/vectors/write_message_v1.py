@@ -20,6 +20,7 @@ from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.message import (
     Arrival,
+    CarriedValues,
     DeadLetter,
     DurableOptions,
     ErrorReply,
@@ -146,6 +147,10 @@ VALID: dict[str, list[Record]] = {
     "job: deferred": [DURABLE_REQUEST.with_delivery(deferrals=2, first_deferred_ms=1_800_000_000_000)],
     "job: unique, with its sender's depth": [DURABLE_REQUEST.with_delivery(depth=2)],
     "job: unique": [DURABLE_REQUEST.with_delivery(unique=Uniqueness(key="0c1d", order="0e2f:3"))],
+    "job: timer of a wait": [
+        DURABLE_REQUEST.with_delivery(waits=1, values=CarriedValues(fields={"draft": "[1]", "@approval": "9 8"}))
+    ],
+    "dead letter: with its service's own values": [replace(DEAD_LETTER, has_own_values=True)],
     "job: stored body": [replace(DURABLE_REQUEST, body=None).with_delivery(blob=BLOB)],
     "event: ordered": [EVENT],
     "event: copied from its log": [EVENT.with_delivery(replay_ms=1_700_000_000_002)],

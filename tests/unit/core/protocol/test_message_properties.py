@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from meshq.core.errors import Code
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
+    CarriedValues,
     DeadLetter,
     DurableOptions,
     ErrorReply,
@@ -84,6 +85,8 @@ durable_options = st.builds(
     reply_copy_to=short_tokens,
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
     depth=numbers,
+    waits=numbers,
+    values=st.none() | st.builds(CarriedValues, fields=st.dictionaries(short_tokens, short_tokens, max_size=2)),
     unique=st.none() | st.builds(Uniqueness, key=short_tokens, order=short_tokens, is_forced=st.booleans()),
     lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
     held=st.none()
@@ -128,6 +131,7 @@ error_replies = st.builds(ErrorReply, code=st.sampled_from(Code), detail=texts, 
 dead_letters = st.builds(
     DeadLetter,
     id=ids,
+    has_own_values=st.booleans(),
     reason=tokens,
     detail=texts,
     queue=texts,
