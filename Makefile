@@ -198,6 +198,7 @@ bench.messaging := build/bench/.installed build/moleculer/node_modules build/pee
 bench.overload := build/bench/.installed need-bench-servers need-nginx
 bench.backlog := build/bench/.installed build/peers need-bench-servers
 bench.streams := build/bench/.installed need-bench-servers
+bench.waits := $(test-packages) need-bench-servers
 bench.batching := $(test-packages) .venv/search
 bench.scaling := $(all-packages)
 $(foreach suite,control failover idle jobs registry replication,$(eval bench.$(suite) := need-bench-servers))
