@@ -198,6 +198,8 @@ class HandlerContext(Protocol):
 
 
 _current_context: ContextVar[HandlerContext | None] = ContextVar("meshq_context", default=None)
+current_step: ContextVar[str] = ContextVar("meshq_step", default="")
+"""The name of the running step, or "" outside a step."""
 
 
 def get_current_context() -> HandlerContext | None:
