@@ -26,6 +26,7 @@ class StoredFormat(Enum):
     UNIQUE_ENTRY = "unique key's entry", 1
     CHECKPOINT = "checkpoint", 1
     JOB_COPY = "copy of a suspended job's message", 1
+    JOB_OUTPUT = "job output", 1
     IDEMPOTENCY_KEY = "idempotency key", 1
     RETRY_RECORD = "retry record", 1
     LIMIT_BUCKET = "limit bucket", 1

@@ -83,6 +83,8 @@ class Accept(_MessageCommand, frozen=True, kw_only=True):
     labels: str = ""
     root: str = ""
     parent: str = ""
+    fresh_replay_ms: int = 0
+    """Set for a replay. One that starts afresh deletes the job's output."""
 
 
 class Replace(Accept, frozen=True, kw_only=True):
@@ -113,6 +115,8 @@ class Acquire(_MessageCommand, frozen=True, kw_only=True):
     due_ms: int = 0
     """As in the job's `Accept`, which may be late, or may have found no room."""
     waits: int = 0
+    fresh_replay_ms: int = 0
+    """As in `Accept`."""
 
     def to_report(self) -> Report:
         """Return the report that this command's attempt is running."""

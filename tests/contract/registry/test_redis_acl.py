@@ -21,8 +21,9 @@ from meshq.core.acl import permissions
 from meshq.core.acl.permissions import REPLICATION_CHANNEL
 from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
 from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
+from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition
 from meshq.core.jobs.record import JobQuery, JobState
-from meshq.core.jobs.updates import Accept, Cancel, Keep, Replace, Report
+from meshq.core.jobs.updates import Accept, Cancel, Discard, Keep, Replace, Report
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.protocol.message import Uniqueness
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
@@ -226,6 +227,27 @@ async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(u
         with redis.Redis.from_url(users.url_for("evil")) as evil, pytest.raises(redis.exceptions.NoPermissionError):
             evil.pexpire("meshq:test:cancelled:{orders}:parents", 0)
         assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
+
+
+async def test_output_is_accessible_only_to_the_services_of_its_job_and_to_operators(users: ServiceUsers) -> None:
+    async with (
+        users.sidecar(OPERATOR_NAME) as (control, operator),
+        users.sidecar("shop") as (_, shop),
+        users.sidecar("orders") as (_, orders),
+        users.sidecar("evil") as (_, evil),
+    ):
+        await control.snapshot()  # loads the functions
+        await orders.update_jobs("orders", "shop", {"a": Report(state=JobState.RUNNING, lease_until_ms=1)})
+        batch = OutputBatch([('""', "1")], key="1", acquired_ms=0)
+        assert await orders.append_job_output("orders", "shop", "a", batch) is AppendOutcome.APPENDED
+        await orders.update_jobs("orders", "shop", {"a": Report(state=JobState.SUCCEEDED)})
+
+        for reader in (shop, operator):
+            assert await reader.read_job_output("orders", "shop", "a", OutputPosition())
+        with pytest.raises(StoreUnavailableError, match="denied a command"):
+            await evil.read_job_output("orders", "shop", "a", OutputPosition())
+        await shop.update_jobs("orders", "shop", {"a": Discard()})
+        assert await shop.read_job_output("orders", "shop", "a", OutputPosition()) is None
 
 
 async def test_unique_jobs_and_checkpoints_are_accessible_only_to_their_services(users: ServiceUsers) -> None:

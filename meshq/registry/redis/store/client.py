@@ -51,6 +51,7 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.keys import KeySuccess
 from meshq.core.jobs.limits import Allowance, AllowanceAction, Refusal
+from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition, OutputSlice
 from meshq.core.jobs.record import (
     JobChanges,
     JobListing,
@@ -70,6 +71,7 @@ from meshq.registry.redis.client.batching import RedisBatcher
 from meshq.registry.redis.client.connection import RedisCommand, RedisEndpoint, limit_call
 from meshq.registry.redis.client.errors import REDIS_ERRORS
 from meshq.registry.redis.scripts import MAX_BLOCKING_READ_SECONDS
+from meshq.registry.redis.store.job_output import RedisJobOutput
 from meshq.registry.redis.store.job_prelude import MAX_CHANGE_ENTRIES
 from meshq.registry.redis.store.jobs import QUOTA_HASH_TAG, RedisJobHistory
 from meshq.registry.redis.store.result_quota import RedisResultQuota
@@ -118,6 +120,9 @@ class RedisStore:
         self._retention_limits = retention or RetentionLimits()
         self._results = RedisResultQuota(self._batcher, self._key_prefix, self._retention_limits)
         self.jobs = RedisJobHistory(self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits)
+        self._output = RedisJobOutput(
+            self._batcher, self._call_for_large_value, self.jobs, self._key_prefix, self._retention_limits
+        )
 
     async def open(self) -> None:
         """Check that Redis is available. If it is not, keep checking in the background."""
@@ -227,7 +232,9 @@ class RedisStore:
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
     ) -> dict[str, JobReply]:
-        replies = await self.jobs.update(service, caller, updates, lost_until_ms)
+        replies, quota_changes = await self.jobs.update(service, caller, updates, lost_until_ms)
+        if quota_changes:
+            await self._output.adjust_quota(service, caller, quota_changes)
         if replies:
             await self._results.move_charges(service, caller, updates, replies)
         return replies
@@ -252,6 +259,14 @@ class RedisStore:
 
     async def get_result(self, service: str, caller: str, job_id: str) -> tuple[JobRecord | None, bytes | None]:
         return await self.jobs.get_result(service, caller, job_id)
+
+    async def append_job_output(self, service: str, caller: str, job_id: str, batch: OutputBatch) -> AppendOutcome:
+        return await self._output.append(service, caller, job_id, batch)
+
+    async def read_job_output(
+        self, service: str, caller: str, job_id: str, after: OutputPosition
+    ) -> OutputSlice | None:
+        return await self._output.read(service, caller, job_id, after)
 
     async def get_key_success(self, caller: str, key: IdempotencyKey) -> KeySuccess | None:
         return await self.jobs.get_key_success(key.service, caller, key.name)

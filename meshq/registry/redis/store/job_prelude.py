@@ -7,6 +7,7 @@ from msgspec.structs import astuple
 
 from meshq.core.formats import MARKED_VERSION_BYTES
 from meshq.core.jobs.limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS, RESERVATION_MS
+from meshq.core.jobs.output import MAX_OUTPUT_BYTES
 from meshq.core.jobs.record import (
     CANCELLED_BY_CALLER,
     CHANGE_TAG_LENGTH,
@@ -37,14 +38,27 @@ from meshq.core.jobs.updates import (
 
 _START_PARTS = ("key", "unique_order", "start")
 _COMMAND_PARTS = ("result", "accept", "replace", "acquire", "report", "wake", "cancel", "defer", "miss")
+_OUTPUT_PARTS = ("output", "output_retention")
 JOB_SCRIPT_PARTS = {
-    "update_jobs": ("decode", "record", *_START_PARTS, *_COMMAND_PARTS, "history", "postponed", "unreadable"),
+    "update_jobs": (
+        "decode",
+        "record",
+        *_START_PARTS,
+        *_COMMAND_PARTS,
+        *_OUTPUT_PARTS,
+        "history",
+        "postponed",
+        "unreadable",
+    ),
     "trim_jobs": ("decode", "record", "history"),
     "scan_jobs": ("decode",),
+    "append_job_output": ("decode", "output"),
+    "read_job_output": ("output",),
 }
 """The scripts that `build_job_script` completes, each with the files of lua/store/job/ that precede it."""
 RESULT_SUFFIX = ":result"
 """Turns the key of a job's record into that of its result."""
+OUTPUT_SUFFIX = ":output"
 MAX_CHANGE_ENTRIES = 256
 """The length of a history's stream of changes. An entry covers one batch of writes, so this lasts about 1 s under load."""
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path", "reason")
@@ -91,11 +105,13 @@ def build_job_script(source: str) -> str:
         "JOB_LEASE_MS": JOB_LEASE_MS,
         "MARKED_VERSION_BYTES": MARKED_VERSION_BYTES,
         "MAX_MISSES": MAX_MISSES,
+        "MAX_OUTPUT_BYTES": MAX_OUTPUT_BYTES,
         "MAX_PAST_ATTEMPTS_BYTES": MAX_PAST_ATTEMPTS_BYTES,
         "MAX_REORDER_MS": MAX_REORDER_MS,
         "MIN_RECORD_FIELDS": MIN_RECORD_FIELDS,
         "NO_MAJOR": NO_MAJOR,
         "NO_PERCENT": NO_PERCENT,
+        "OUTPUT_SUFFIX": json.dumps(OUTPUT_SUFFIX),
         "PARENT_BYTE": _ARRAY_HEADER_BYTES + 1,
         "RECORD_HEADER": RECORD_HEADER,
         "RESULT_SUFFIX": json.dumps(RESULT_SUFFIX),

@@ -5,6 +5,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
 
     job:{<service>/<caller>}:<id>           a `JobRecord`, as a msgpack array (job/record.lua)
     job:{<service>/<caller>}:<id>:result    its result (job/result.lua)
+    job:{<service>/<caller>}:<id>:output    its output (job/output.lua)
     job:{<service>/<caller>}:<id>:successor the job that replaces it once its record is readable (job/postponed.lua)
     job:{<service>/<caller>}:cancelled:<id> a parent whose children are cancelled once readable (job/postponed.lua)
     job:{<service>/<caller>}:unique:<hash>  the latest job with a unique key (job/replace.lua)
@@ -179,14 +180,15 @@ class RedisJobHistory:
 
     async def update(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int
-    ) -> dict[str, JobReply]:
-        """See `Store.update_jobs`."""
+    ) -> tuple[dict[str, JobReply], list[list[int]]]:
+        """See `Store.update_jobs`. Also return the changes for `RedisJobOutput.adjust_quota`."""
         history = f"{service}/{caller}"
         share = self._share_by_history.get(history, self._initial_share)
         keys = [self._history_key(history, suffix) for suffix in (*_INDEXES, *_STREAMS)]
         args = (self._record_prefix(history), share.encoded_limits, _encode_updates(updates), lost_until_ms)
         call = self._call_for_scan if any(map(has_large_result, updates.values())) else self._batcher.call
-        ((unfinished_count, finished_count, raw_replies),) = await call("update_jobs", history, keys, args)
+        (result,) = await call("update_jobs", history, keys, args)
+        unfinished_count, finished_count, raw_replies, quota_changes = result
         # Listings find a history only through its size report. A new history must therefore report at once, also if
         # it is new because Redis has lost its data.
         may_be_new = 0 < unfinished_count + finished_count <= len(updates)
@@ -200,7 +202,7 @@ class RedisJobHistory:
         replies = dict(_decode_reply(reply, updates) for reply in raw_replies)
         if parent_ids := list_cancelled_parents(replies, updates):
             await asyncio.gather(*(self._add_cancelled_parent(service, caller, job_id) for job_id in parent_ids))
-        return replies
+        return replies, quota_changes
 
     async def _add_cancelled_parent(self, service: str, caller: str, job_id: str) -> None:
         args = (f"{caller}/{job_id}", self._history_ttl_ms)

@@ -636,6 +636,7 @@ class JobTracker:
             major=get_topic_major(job.message.source.topic),
             key=job.key_name,
             unique=request.durable_options.unique,
+            fresh_replay_ms=request.durable_options.fresh_replay_ms,
             instance=self._instance,
             version=self._version,
             holder=self._holder_id,

@@ -144,7 +144,8 @@ local function evict(history, cursor)
   local ttl_ms = get_remaining_ms(settled_ms + limits.evicted_ttl_ms, limits.evicted_ttl_ms)
   local result_ttl_ms = get_remaining_ms(record[RESULT_UNTIL_MS], limits.finished_ttl_ms)
   local has_result = redis.call('PEXPIRE', key .. RESULT_SUFFIX, format_int(result_ttl_ms)) == 1
-  if has_result or reserve_status(history, result_ttl_ms) then
+  local has_output = record[HAS_OUTPUT] and redis.call('PEXPIRE', key .. OUTPUT_SUFFIX, format_int(result_ttl_ms)) == 1
+  if has_result or has_output or reserve_status(history, result_ttl_ms) then
     ttl_ms = math.max(ttl_ms, result_ttl_ms)
   end
   redis.call('PEXPIRE', key, format_int(ttl_ms))
