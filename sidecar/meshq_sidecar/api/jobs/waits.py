@@ -20,6 +20,7 @@ from meshq.interfaces import Clock, StoreUnavailableError
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.api.jobs.notifications import READ_RETRY_SECONDS, JobListener, JobNotifications
+from meshq_sidecar.api.jobs.output_events import OutputEvents, OutputUnavailableError
 from meshq_sidecar.api.jobs.responses import describe, get_index
 from meshq_sidecar.api.jobs.sent_jobs import SentJob, SentJobs, as_running
 from meshq_sidecar.inbound.jobs.waiting_handlers import AwaitedJob, WaitingHandlers
@@ -50,6 +51,8 @@ class JobRead(Struct, frozen=True, kw_only=True):
     """The `Meshq-Index` that the client has seen. With it, any change ends the wait."""
     keeps_waiting: bool = False
     """Whether a handler will ask again, and so needs no slot if the job is unfinished."""
+    output: OutputEvents | None = None
+    """Set if an event stream includes the job's output."""
 
 
 class HandlerRequeuedError(Exception):
@@ -177,6 +180,8 @@ class JobWaits:
             return None
         if len(self._event_streams) >= MAX_EVENT_STREAMS:
             return Problem(Code.OVERLOADED, "too many jobs are being streamed: poll instead").as_response()
+        if request.output is not None and (refusal := await request.output.check(job)):
+            return refusal
         stream = BodyStream()
         self._event_streams.add(stream)
         task = self._tasks.start(self._write_events(request, job, stream), "stream the state of a job")
@@ -196,6 +201,8 @@ class JobWaits:
                     if job.is_finished and awaited is not None and not await awaited.handler.try_resume():
                         job = self._withhold(awaited, job)
                         listener.notified.set()
+                    if request.output is not None and not await request.output.try_write(job, stream):
+                        job = replace(job, record=None)  # its outcome must not overtake its output
                     event = last_event
                     if job.record is not None:
                         event = b"data: %b\n\n" % json.dumps(describe(job, self._clock.mesh_ms())).encode()
@@ -212,7 +219,7 @@ class JobWaits:
                     job = replace(job, record=None)
                     with suppress(StoreUnavailableError):  # the stream continues when the store is back
                         job = await self._read(request)
-        except HandlerRequeuedError:
+        except HandlerRequeuedError, OutputUnavailableError:
             return
         finally:
             stream.abort("the job's state is no longer available from this sidecar")  # a new request gets the error
