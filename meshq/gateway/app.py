@@ -190,7 +190,10 @@ class Gateway:
             memory=memory,
         )
         self.sidecar.caller.sender.body_store.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-        self._async_results = AsyncResults(self.sidecar.jobs_api.get_result_or_events, self.sidecar.signing_keys)
+        jobs_api = self.sidecar.jobs_api
+        self._async_results = AsyncResults(
+            jobs_api.get_result_or_events, jobs_api.get_output, self.sidecar.signing_keys
+        )
         create_client = partial(
             Client,
             max_response=MAX_BUFFERED_RESPONSE_BYTES,

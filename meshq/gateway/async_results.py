@@ -61,6 +61,8 @@ UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 
+_OUTPUT_SUFFIX = "/output"
+"""Turns a status URL into that of the job's output."""
 _NO_IDENTITY = "0"
 """Stands in for the hash of an identity that the original request did not have. No check then applies."""
 _IP_RESTRICTED_SUFFIX = "n"
@@ -166,11 +168,13 @@ class AsyncResults:
 
     Args:
         fetch_result: Looks up the outcome of a job.
+        fetch_output: Opens the stream of a job's output. It also raises ProblemError.
         signing_keys: The keys that sign and verify the URLs.
     """
 
-    def __init__(self, fetch_result: ResultFetcher, signing_keys: SigningKeys) -> None:
+    def __init__(self, fetch_result: ResultFetcher, fetch_output: ResultFetcher, signing_keys: SigningKeys) -> None:
         self._fetch_result = fetch_result
+        self._fetch_output = fetch_output
         self._signing_keys = signing_keys
         self._tasks = BackgroundTasks()
         self._stream_counts = Counter[str]()
@@ -243,7 +247,7 @@ class AsyncResults:
                 ProblemError at a limit.
         """
         request = exchange.request
-        path_suffix = path.removeprefix(config.status_path)
+        path_suffix = path.removeprefix(config.status_path).removesuffix(_OUTPUT_SUFFIX.encode())
         token_text = path_suffix[:-_SIGNATURE_CHARS].decode("latin-1")
         signature = path_suffix[-_SIGNATURE_CHARS:]
         token = _StatusToken.parse(token_text)
@@ -337,8 +341,12 @@ class AsyncResults:
         return rejection
 
     async def _build_result(self, request: HttpRequest, message_id: str, url: str, address_id: str) -> HttpResponse:
+        fetch = self._fetch_output if url.endswith(_OUTPUT_SUFFIX) else self._fetch_result
         try:
-            response = await self._fetch_result(message_id, request)
+            response = await fetch(message_id, request)
+        except ProblemError as error:
+            response = error.problem.as_response()
+            error_code = ""
         except StoreUnavailableError as store_error:
             logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
             response = _STORE_UNAVAILABLE.as_response()

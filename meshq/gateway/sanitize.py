@@ -41,20 +41,21 @@ def redact_status(status_json: bytes, public_fields: frozenset[str] = _PUBLIC_ST
     return json.dumps({name: value for name, value in fields.items() if name in public_fields}).encode()
 
 
-def _redact_event_line(line: bytes) -> bytes:
-    if not line.startswith(b"data:"):
-        return line
-    return b"data: " + redact_status(line.removeprefix(b"data:"), _PUBLIC_EVENT_FIELDS)
+def _redact_event(event: bytes) -> bytes:
+    """Redact an event with the job's status. Comments and `output` events start with another field."""
+    if not event.startswith(b"data:"):
+        return event
+    return b"data: " + redact_status(event.removeprefix(b"data:"), _PUBLIC_EVENT_FIELDS)
 
 
 async def redact_status_events(source: BodyStream, target: BodyStream) -> None:
     """Copy the server-sent events of a job's status through `redact_status`, until either stream ends."""
 
     async def read_redacted() -> AsyncIterator[bytes]:
-        partial_line = b""
+        partial_event = b""
         async for chunk in iterate_stream(source):
-            *lines, partial_line = (partial_line + chunk).split(b"\n")
-            yield b"".join(_redact_event_line(line) + b"\n" for line in lines)
+            *events, partial_event = (partial_event + chunk).split(b"\n\n")
+            yield b"".join(_redact_event(event) + b"\n\n" for event in events)
 
     target.add_done_callback(lambda _: source.cancel())
     try:

@@ -74,7 +74,7 @@ async def test_async_route_returns_signed_status_url_that_serves_result(tmp_path
 async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     """Return the response that a client gets at the status URL, given this outcome."""
     clock = ManualClock()
-    async_results = AsyncResults(outcome, SigningKeys(b"secret", "gateway", create_store(clock), clock))
+    async_results = AsyncResults(outcome, outcome, SigningKeys(b"secret", "gateway", create_store(clock), clock))
     receipt = async_results.build_accepted_response(
         HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", ANONYMOUS, "", []
     )
@@ -281,6 +281,36 @@ async def test_status_url_reports_progress_in_each_format_without_the_instance(t
         await with_timeout(peer.reader.readuntil(b"0\r\n\r\n"))
         (job,) = (await gateway.connect_store().list_jobs(JobQuery(), 0)).jobs
         assert job.record.labels == ""
+
+
+async def read_chunks(port: int, head: str) -> bytes:
+    """Return a whole chunked response, with its framing."""
+    line, *headers = head.split("\n")
+    async with connected(port) as peer:
+        peer.send("\r\n".join([f"{line} HTTP/1.1", "Host: a", *headers, "", ""]).encode())
+        return await with_timeout(peer.reader.readuntil(b"\r\n0\r\n\r\n"))
+
+
+async def test_status_url_streams_the_output_only_to_its_client_and_without_the_instance(tmp_path: Path) -> None:
+    (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
+
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        handler = RecordingHandler()
+        sidecar = await gateway.start_service("orders", handler)
+        receipt = json.loads((await gateway.request("POST /partners\nAuthorization: Bearer k1", b"work")).body)
+        await handler.wait_for_requests(1)
+        async with Mesh(f"http://127.0.0.1:{sidecar.settings.port}") as mesh:
+            await mesh.api_request("POST", f"/v1/jobs/{receipt['id']}/output?part=p", {"text": "a\n\n"})
+        handler.exchanges[0].respond(HttpResponse(200, [], b"done"))
+
+        request = f"GET {receipt['url']}/output\nAuthorization: Bearer "
+        body = await read_chunks(gateway.port, f"{request}k1")
+        assert b'\ndata: {"part":"p","data":{"text":"a\\n\\n"}}\n\n' in body
+        assert (b'"succeeded"' in body, b"instance" in body) == (True, False)
+        last_id = body.partition(b"\nid: ")[2].partition(b"\n")[0].decode()
+        assert b"event: output" not in await read_chunks(gateway.port, f"{request}k1\nLast-Event-ID: {last_id}")
+        assert (await gateway.request(f"{request}k1\nLast-Event-ID: x")).status == 400
+        assert (await gateway.request(f"{request}k2")).status == 404
 
 
 async def test_status_streams_are_limited_per_client_until_one_closes(
