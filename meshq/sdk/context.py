@@ -7,6 +7,7 @@ stores and retries; an event also has `Meshq-Event`. The handler's HTTP response
 """
 
 import json
+import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
@@ -16,8 +17,9 @@ from urllib.parse import unquote
 
 from meshq.core.http.messages import HttpRequest
 from meshq.sdk.errors import CANCELLED_CODE, REJECTED_CODE, UNPROCESSABLE_STATUS, Problem
+from meshq.sdk.output import Emitted, OutputWriter, encode_entry
 from meshq.sdk.progress import ProgressReporter
-from meshq.sdk.propagation import NestedCalls, call_in
+from meshq.sdk.propagation import NestedCalls, call_in, current_step
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread, get_running_loop_or_none
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 RETRY_STATUS = 503
 DEFERRAL_STATUS = 429
 """With `Retry-After`, this status postpones a job or event without counting as a failed attempt."""
+_WRITER_LOCK = threading.Lock()
+"""Keeps the threads of one handler from each creating an `OutputWriter`."""
 
 
 class Event(NamedTuple):
@@ -77,6 +81,8 @@ class Context:
         """The Problem that `retry` or `reject` raised. It becomes the response even if the handler catches it."""
         self.progress_reporter: ProgressReporter | None = None
         """Created by the first progress report of a job. Internal."""
+        self._output_writer: OutputWriter | None = None
+        """Created by the first call of `emit`."""
         self.is_abandoned = is_abandoned
         self._mesh = mesh
         self._loop = get_running_loop_or_none()
@@ -198,15 +204,49 @@ class Context:
         """
         if self.finished:
             return
-        if self.is_abandoned():
-            detail = "the message was cancelled, has timed out or has lost its sidecar"
-            self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
-            raise self.raised_problem
+        self._raise_if_abandoned()
         if self.progress_reporter is None:
             if not self.message_id or self._mesh is None or self._loop is None:
                 return
             self.progress_reporter = ProgressReporter(partial(self._mesh.progress, self.message_id), self._loop)
         self.progress_reporter.report((percent, message))
+
+    def _raise_if_abandoned(self) -> None:
+        if self.is_abandoned():
+            detail = "the message was cancelled, has timed out or has lost its sidecar"
+            self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
+            raise self.raised_problem
+
+    def emit(self, value: Any) -> Awaitable[None]:
+        """Append a value to the job's output, which its sender reads with `Job.output`. Its part is the running step.
+
+        This never blocks, so awaiting it is optional. The SDK sends the values in batches, and the last one before the
+        handler's response. Output that cannot be stored is logged, and does not fail the job. For a call or an event,
+        the value is discarded.
+
+        Args:
+            value: A value that can be encoded as JSON, such as a model's token. A job's output can have 1 MiB.
+
+        Raises:
+            Problem: As for `progress`.
+            TypeError: The value cannot be encoded as JSON.
+        """
+        line = encode_entry(current_step.get(), value)
+        if self.finished:
+            return Emitted()
+        self._raise_if_abandoned()
+        if self.is_job and self._mesh is not None and self._loop is not None:
+            with _WRITER_LOCK:
+                if self._output_writer is None:
+                    send = partial(self._mesh._append_output, self.message_id, self.nested.attempt_id)
+                    self._output_writer = OutputWriter(send, self._loop, self.message_id)
+            self._output_writer.add(line)
+        return Emitted()
+
+    async def _flush_output(self) -> None:
+        """Wait until the values of `emit` are stored, unless that would make the attempt time out."""
+        if self._output_writer is not None and not self.is_abandoned():
+            await self._output_writer.flush(self.time_left)
 
     def load_checkpoint(self, returns: Any = Any) -> Awaitable[Any]:
         """Return the value that any attempt of this job last passed to `save_checkpoint`, or None.
@@ -302,6 +342,9 @@ if TYPE_CHECKING:
         def mesh(self) -> SyncMesh:  # type: ignore[override]
             """The blocking client for nested calls."""
             ...
+
+        def emit(self, value: Any) -> None:  # type: ignore[override]
+            """See `Context.emit`."""
 
         def load_checkpoint(self, returns: Any = Any) -> Any:
             """See `Context.load_checkpoint`."""

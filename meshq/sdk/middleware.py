@@ -74,6 +74,8 @@ async def call_in_context(
     finally:
         if context.progress_reporter is not None:
             context.progress_reporter.close()
+        if context._output_writer is not None:
+            context._output_writer.close(is_quiet=bool(context.is_abandoned()))
 
 
 async def _check_handler_outcome(context: Context, status: int) -> None:
@@ -141,11 +143,15 @@ class _Responder:
 
     async def send_error(self, message: Message) -> None:
         """Send a part of an error response that replaces the application's response."""
-        await self._send(self._add_cause(message))
+        message = self._add_cause(message)
+        await self._context._flush_output()
+        await self._send(message)
 
     async def flush(self) -> None:
-        """Send the job's last progress report, and then the buffered response."""
+        """Send the job's output and its last progress report, and then the buffered response."""
         self.has_sent_response_part = True
+        if self._context._output_writer is not None:
+            await self._context._flush_output()
         if self._context.progress_reporter is not None:
             await self._context.progress_reporter.flush()
         while self.buffered_messages:
