@@ -15,6 +15,7 @@ from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
 from meshq.core.jobs.limits import Allowance, AllowanceAction, JobLimit, find_allowances
+from meshq.core.jobs.output import OutputPosition
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Accept, Acquire, Cancel, Defer, Replace, Report
@@ -179,9 +180,11 @@ async def read_values(harness: Harness, job_ids: Iterable[str]) -> dict[str, Any
     snapshot = await registry.snapshot()
     catalog = snapshot.services["catalog"]
     (subscriptions,) = await registry.subscriptions.list_subscriptions(["catalog"])
+    output = await store.read_job_output("catalog", "shop", "emitting", OutputPosition())
     return {
         "job records": {job_id: await store.get_job("catalog", "shop", job_id) for job_id in job_ids},
         "checkpoint": msgspec.msgpack.decode(await store.get_job_checkpoint("catalog", "m1"), type=JobCheckpoint),
+        "output": output and [entry.json.decode() for entry in output.entries],
         "retry record": msgspec.msgpack.decode(await store.get_value("retry-record"), type=_RetryRecord),
         "cursor": msgspec.json.decode(await store.get_value("cursor"), type=Cursor),
         "offset": await store.get_offset("offset"),

@@ -16,8 +16,10 @@ from msgspec.structs import asdict, replace
 
 from meshq.broker.spool.disk import DiskSpool
 from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.output import OutputBatch
 from meshq.core.jobs.record import JobRecord, JobState
 from meshq.core.jobs.schedules import Schedule
+from meshq.core.jobs.updates import Report
 from meshq.core.names import parse_version
 from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.cause import Cause
@@ -227,6 +229,7 @@ JOB_RECORD = JobRecord(
     waits=1,
     waiting_since_ms=NOW_MS + 11,
     waiting_until_ms=NOW_MS + 12,
+    has_output=True,
 )
 CHECKPOINT = JobCheckpoint(
     json_text='{"page": 7}', etag="etag", saved_ms=NOW_MS + 1, submission="submission", fresh_replay_ms=NOW_MS + 2
@@ -432,6 +435,11 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
         key = store.jobs.get_record_key("catalog", "shop", job_id)
         harness.redis.execute_nowait("SET", key, msgspec.msgpack.encode(record))
     await store.put_job_checkpoint("catalog", "m1", encode_record(CHECKPOINT))
+    for attempt in (1, 2):
+        running = Report(state=JobState.RUNNING, overrides_lease=True, acquired_ms=attempt, lease_until_ms=NOW_MS)
+        await store.update_jobs("catalog", "shop", {"emitting": running})
+        batch = OutputBatch([('"a"', str(attempt))], key=str(attempt), acquired_ms=attempt, fresh_replay_ms=NOW_MS)
+        await store.append_job_output("catalog", "shop", "emitting", batch)
     await store.put_value("retry-record", encode_record(RETRY_RECORD), ttl_seconds=600)
     await store.put_value("cursor", msgspec.json.encode(CURSOR), ttl_seconds=600)
     await store.put_offset("offset", 17)
@@ -451,6 +459,7 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
     return {
         "job records": records | {state: {"state": state} for state in records_by_state},
         "checkpoint": CHECKPOINT,
+        "output": ['{"part":"a","data":1}', '{"part":"a","reset":true}', '{"part":"a","data":2}'],
         "retry record": RETRY_RECORD,
         "cursor": CURSOR,
         "offset": 17,

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq import Context, Service
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.output import MAX_OUTPUT_BYTES
 from tests.support.harness import Harness, Pod, Response
@@ -206,3 +207,42 @@ async def test_reader_starts_again_after_redis_has_lost_its_entries(harness: Har
 
     entries = [entry.get("data", entry) for _, entry in parse(await reader)]
     assert entries == [1, 2, {"part": None, "reset": True}, 1]
+
+
+async def test_part_that_is_written_again_after_a_wait_gets_a_reset(harness: Harness) -> None:
+    llm, front = await start_pods(harness)
+    job_id = await front.send("llm")
+    request = await llm.app.next_request()
+    assert [await append(llm, job_id, data, part) for part, data in [("a", 1), ("b", 2)]] == [204, 204]
+    request.respond(429, headers={"Meshq-Wait": "approval=7d"})
+    await asyncio.sleep(1)
+    await llm.api(f"PUT /v1/jobs/{job_id}/values/approval", json=True)
+    request = await llm.app.next_request()
+    await append(llm, job_id, 3, "b")
+    request.respond()
+
+    assert await read(front, job_id) == [1, 2, "reset b", 3]
+
+
+@pytest.mark.parametrize("fault", ["outage", "data loss", "no room"])
+async def test_sdk_stores_each_token_once_after_a_fault(harness: Harness, fault: str) -> None:
+    llm, front = await harness.start_client("llm"), await harness.start_client("front")
+    service = Service("llm", mesh=llm.sdk())
+
+    @service.post("/")
+    async def answer(ctx: Context) -> None:
+        if fault == "data loss":
+            harness.faults.lose_store_data()
+        with harness.faults.fill_redis(0.8 if fault == "no room" else 0):
+            if fault == "outage":
+                asyncio.get_running_loop().call_later(8, harness.faults.outage("store", llm).end)
+            for number in range(100):
+                await ctx.emit(number)
+                await asyncio.sleep(0.02)
+
+    await llm.serve(service)
+    job = await front.sdk().send("llm", "POST /")
+    await job.result(timeout=60)
+
+    assert await read(front, job.id) == list(range(100))
+    assert llm.store.calls.count("append_job_output") < 20
