@@ -19,6 +19,7 @@ from meshq.core.protocol.topology import dead_letter_queue
 from meshq.messaging.durable.dead_letters import decode_dead_letter, is_obsolete
 from meshq.policies.route_policy_json import policy_as_json
 from meshq.policies.wildcard import WILDCARD
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode, select_fields
 from meshq.sdk.errors import Problem
@@ -28,6 +29,7 @@ from meshq.sdk.service import Service
 from meshq.sdk.sync import SyncMesh
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.loop_thread import LoopThread
+from meshq.testing import child_cancellation
 from meshq.testing.instance import SIDECAR_HOST_SUFFIX, InjectedFailure, RunningInstance, SharedInfrastructure
 from meshq.testing.messages import DeadLetter, Message, build_dead_letter
 from meshq.testing.virtual_time import MeshStalledError, VirtualTime
@@ -107,6 +109,12 @@ class TestMesh:
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.store.close)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.scheduler_broker.close)
         await self._shared_infrastructure.scheduler_broker.open()
+        time.periodic_task_names.add(child_cancellation.TASK_NAME)
+        tasks = BackgroundTasks()
+        self._sidecar_stack.push_async_callback(tasks.close)
+        tasks.start(
+            child_cancellation.cancel_children(self._infrastructure, self._instances), child_cancellation.TASK_NAME
+        )
         self._patch_context_clock()
         return self
 

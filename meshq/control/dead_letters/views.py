@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.diagnostics.display import MAX_BODY_PREVIEW_BYTES, display_message
 from meshq.core.diagnostics.redaction import redact_body, redact_text, redact_urls
+from meshq.core.jobs.ids import SHORT_ID_LENGTH
 from meshq.core.names import format_instance, format_sender, format_service, get_namespace
 from meshq.core.parsing.units import parse_duration_ms
 from meshq.core.protocol.blobs import BlobRef
@@ -19,7 +20,6 @@ from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Respons
 from meshq.core.protocol.topology import delayed_event_topic, get_queue_namespace
 from meshq.core.registry.views import format_unix_ms
 
-SHORT_ID_LENGTH = 12
 MIN_ID_PREFIX_LENGTH = 4
 """The minimum length of an id prefix. A shorter prefix matches nothing, so that a typo cannot drop a dead letter."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")

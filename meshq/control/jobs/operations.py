@@ -13,8 +13,6 @@ from msgspec.structs import replace
 
 from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
-from meshq.control.jobs.cancellation import FilterCancellation
-from meshq.control.jobs.descendants import find_descendants, prepare_cancellation
 from meshq.core.diagnostics.display import display_message
 from meshq.core.diagnostics.redaction import redact_body
 from meshq.core.errors import Code, problem_error
@@ -38,6 +36,8 @@ from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Clock, Store, StoreDataError
+from meshq.messaging.jobs.descendants import find_descendants, prepare_cancellation
+from meshq.messaging.jobs.filter_cancellation import FilterCancellation
 from meshq.messaging.jobs.history_writer import CancelOutcome, cancel_job, cancel_jobs
 
 MAX_LOADED_JOBS = 200_000

@@ -16,6 +16,8 @@ import re
 
 from meshq.core.protocol.fields import MESSAGE_ID_REGEX
 
+SHORT_ID_LENGTH = 12
+"""The number of digits by which a message or a listing names an ID."""
 _JOB_ID_DIGITS = 48
 _SERVICES_HASH_DIGITS = 12
 _PROOF_HASH_DIGITS = 20

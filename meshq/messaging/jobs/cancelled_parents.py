@@ -2,7 +2,8 @@
 
 The Redis ACL does not show a job's children to the caller that cancels it. The caller therefore leaves a notification
 for the parent's service. That service's active sidecars take these notifications, and so does the control plane, because
-the service may have no instance.
+the service may have no instance. A notification can also name a delegation, which extends to the children of finished
+jobs, and which the service confirms.
 """
 
 import asyncio
@@ -10,10 +11,12 @@ import re
 from collections import Counter
 from contextlib import suppress
 
+from meshq.core.jobs.delegations import DELEGATION_NAME
 from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.record import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.messaging.jobs.delegations import ReceivedDelegations
 from meshq.messaging.jobs.history_writer import cancel_jobs, cancel_unreadable_children, iter_job_pages
 
 MAX_PARENTS_PER_SCAN = 1000
@@ -32,16 +35,19 @@ class CancelledParents:
         """The failed reads of the records that notifications have named, by caller and job ID."""
         self._parent_ids: set[str] = set()
         """The parents that are known to be cancelled, until their children are too."""
+        self._delegations = ReceivedDelegations(store, clock, service)
 
     async def cancel_children(self) -> None:
         """Take the new notifications, and cancel the children. If the store is unavailable, the next call continues."""
         with suppress(StoreUnavailableError):
             parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
+            self._delegations.add(parent for parent in parents if DELEGATION_NAME.fullmatch(parent[1]))
             await asyncio.gather(
                 *(self._add_if_cancelled(caller, job_id) for caller, job_id in {*parents, *self._read_counts})
             )
             if self._parent_ids:
                 await self._cancel_unfinished_children()
+        await self._delegations.advance()
 
     async def _add_if_cancelled(self, caller: str, job_id: str) -> None:
         # A caller can write a record with the ID of another caller's job.

@@ -20,6 +20,7 @@ import redis
 from meshq.core.acl import permissions
 from meshq.core.acl.permissions import REPLICATION_CHANNEL
 from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
+from meshq.core.jobs.delegations import Delegation
 from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition
 from meshq.core.jobs.record import JobQuery, JobState
@@ -248,6 +249,19 @@ async def test_output_is_accessible_only_to_the_services_of_its_job_and_to_opera
             await evil.read_job_output("orders", "shop", "a", OutputPosition())
         await shop.update_jobs("orders", "shop", {"a": Discard()})
         assert await shop.read_job_output("orders", "shop", "a", OutputPosition()) is None
+
+
+async def test_delegation_is_accessible_only_to_its_two_services(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _):
+        await control.snapshot()  # loads the functions
+    request = Delegation(state="requested")
+    async with users.sidecar("shop") as (_, shop), users.sidecar("orders") as (_, orders):
+        await shop.put_delegation("orders", "shop", "delegation:a", request)
+        with pytest.raises(StoreUnavailableError):
+            await shop.put_delegation("orders", "mail", "delegation:b", request)
+
+        assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "delegation:a")}
+        assert await orders.get_delegation("orders", "shop", "delegation:a") == request
 
 
 async def test_unique_jobs_and_checkpoints_are_accessible_only_to_their_services(users: ServiceUsers) -> None:

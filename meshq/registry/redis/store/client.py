@@ -49,6 +49,7 @@ from meshq.core.delivery.idempotency import (
 )
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.formats import StoredFormat
+from meshq.core.jobs.delegations import Delegation
 from meshq.core.jobs.keys import KeySuccess
 from meshq.core.jobs.limits import Allowance, AllowanceAction, Refusal
 from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition, OutputSlice
@@ -322,6 +323,13 @@ class RedisStore:
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
         return await self.jobs.pop_cancelled_parents(service, max_count)
+
+    async def put_delegation(self, service: str, caller: str, name: str, delegation: Delegation) -> None:
+        if not await self.jobs.put_delegation(service, caller, name, delegation):
+            raise StoreFullError(FULL_MESSAGE)
+
+    async def get_delegation(self, service: str, caller: str, name: str) -> Delegation | None:
+        return await self.jobs.get_delegation(service, caller, name)
 
     async def add_signing_key(self, service: str, key: bytes, ttl_seconds: float) -> None:
         keys = [f"{self._key_prefix}:signing:{{{service}}}:keys"]

@@ -11,6 +11,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     job:{<service>/<caller>}:unique:<hash>  the latest job with a unique key (job/replace.lua)
     job:{<service>/<caller>}:unique:<hash>:started  the latest of them that has started (job/unique_order.lua)
     job:{<service>/<caller>}:key:<name>     the latest job that has succeeded with an idempotency key (job/key.lua)
+    job:{<service>/<caller>}:delegation:<token>  a request to cancel jobs' descendants (core/jobs/delegations.py)
     job:{<service>/<caller>}:statuses       the number of evicted jobs that were kept without a result (job/history.lua)
     jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
@@ -41,6 +42,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, RetentionLimits, job_history_share
 from meshq.core.formats import StoredFormat
+from meshq.core.jobs.delegations import DELEGATION_TTL_SECONDS, Delegation, decode_delegation, encode_delegation
 from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.keys import KeySuccess, parse_key_success
 from meshq.core.jobs.record import (
@@ -214,6 +216,20 @@ class RedisJobHistory:
         (members,) = await self._batcher.call("pop_cancelled_parents", service, keys, (max_count,))
         parts = (member.decode(errors="replace").partition("/") for member in members)
         return {(caller, job_id) for caller, _, job_id in parts}
+
+    async def put_delegation(self, service: str, caller: str, name: str, delegation: Delegation) -> bool:
+        """Return False if Redis is full."""
+        history = f"{service}/{caller}"
+        args = (encode_delegation(delegation), round(DELEGATION_TTL_SECONDS * 1000))
+        (is_stored,) = await self._call_for_scan("put", history, [self._record_prefix(history) + name], args)
+        if is_stored and delegation.state == "requested":
+            await self._add_cancelled_parent(service, caller, name)
+        return bool(is_stored)
+
+    async def get_delegation(self, service: str, caller: str, name: str) -> Delegation | None:
+        history = f"{service}/{caller}"
+        (content,) = await self._call_for_scan("get", history, [self._record_prefix(history) + name], ())
+        return decode_delegation(content) if content else None
 
     async def _report_size(self, history: str, finished_count: int) -> None:
         """Publish a history's number of finished jobs, and recompute its share from those of all other histories."""

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 
-from meshq.core.jobs.record import CANCELLED_BY_OPERATOR, JobState, ListedJob
+from meshq.core.jobs.record import CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR, JobState, ListedJob
 from meshq.interfaces import Store
 from meshq.messaging.jobs.history_writer import cancel_unreadable_children
 
@@ -38,6 +38,7 @@ async def prepare_cancellation(
     now_ms: int,
     *,
     has_unreadable: bool,
+    service: str = "",
 ) -> list[ListedJob]:
     """Keep the descendants with unreadable records from starting, and return those among `candidates`.
 
@@ -47,6 +48,7 @@ async def prepare_cancellation(
         candidates: Records that include all readable descendants.
         now_ms: The mesh time.
         has_unreadable: The `HistoryGaps.has_unreadable` of the scan that has found `candidates`.
+        service: The service that cancels, or "" for an operator.
 
     Raises:
         StoreUnavailableError: The store is unavailable.
@@ -58,8 +60,9 @@ async def prepare_cancellation(
         descendants += [child for child in candidates if child.record.root in ancestor_ids]
         parent_ids = defaultdict[str, set[str]](set)
         for job in (*ancestors, *descendants):
-            if job.record.has_children:
+            if job.record.has_children and service in ("", job.service):
                 parent_ids[job.service].add(job.id)
-        for service, ids in parent_ids.items():
-            await cancel_unreadable_children(store, service, ids, CANCELLED_BY_OPERATOR, now_ms)
+        cancelled_by = CANCELLED_BY_CALLER if service else CANCELLED_BY_OPERATOR
+        for parent_service, ids in parent_ids.items():
+            await cancel_unreadable_children(store, parent_service, ids, cancelled_by, now_ms)
     return descendants
