@@ -133,7 +133,9 @@ class Telemetry:
         topic = record.source.topic
         decision = record.decision
         # The delay queues are shared, so only these counts show whose messages they hold. An ordered one stays here.
-        if isinstance(decision, RetryAfterDelay | Forward) and decision.delay_seconds and not record.source.ordered:
+        # A wait is no retry, and must not keep its service from scaling to zero. The job's record counts it.
+        is_counted = not (record.source.ordered or (isinstance(decision, RetryAfterDelay) and decision.wait))
+        if isinstance(decision, RetryAfterDelay | Forward) and decision.delay_seconds and is_counted:
             self._counters.record_retry(topic, due_at=now + decision.delay_seconds)
             self._retries.record(topic, record.delivery_queue, decision.delay_seconds)
         if isinstance(decision, RetryAfterDelay | Forward) and decision.is_throttled:
