@@ -20,7 +20,7 @@ from typing import NamedTuple
 from meshq.core import names
 from meshq.core.delivery.blob_keys import CALLBACK_SUFFIX, BlobKey, BlobKind, get_installation_id
 from meshq.core.formats import StoredFormat
-from meshq.core.jobs.record import JobQuery
+from meshq.core.jobs.record import UNFINISHED_STATES, JobQuery, JobState, format_cursor_time
 from meshq.core.protocol import topology
 from meshq.core.protocol.blobs import DEFAULT_RETENTION_SECONDS
 from meshq.core.registry.instances import Snapshot
@@ -223,9 +223,15 @@ class BlobSweeper:
         return any(each.queue in queues and each.due_ms > now_ms for each in await self.get_retries(subscribers))
 
     async def _has_waiting_jobs(self, recipient: str) -> bool:
-        """Consult the records, because held jobs are unacknowledged, and a queue's depth omits such messages."""
+        """Consult the records, because a queue's depth omits held jobs, and those that wait for a value or are running."""
         query = JobQuery(service=recipient, caller=self.service)
-        return bool(await self.store.count_waiting_jobs(query, self.clock.mesh_ms()))
+        now_ms = self.clock.mesh_ms()
+        if await self.store.count_waiting_jobs(query, now_ms) or await self.store.has_lost_data(self.service):
+            return True
+        # A job that has waited for weeks can run during two sweeps, and then wait again. Younger jobs have young objects.
+        before = format_cursor_time(now_ms - round(self.retention * 1000 / 2))
+        old_jobs = query._replace(states=UNFINISHED_STATES - {JobState.UNKNOWN}, before=before, limit=1)
+        return bool((await self.store.list_jobs(old_jobs, now_ms)).jobs)
 
 
 def is_plain_result(key: BlobKey) -> bool:

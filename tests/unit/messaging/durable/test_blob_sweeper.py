@@ -8,8 +8,11 @@ from pathlib import Path
 from typing import Literal
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery.blob_keys import CALLBACK_SUFFIX
+from meshq.core.jobs.record import WAITING_PREFIX, JobState
+from meshq.core.jobs.updates import Report
 from meshq.core.protocol.declarations import results_topology
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.durable import blob_sweeper, installation
@@ -101,6 +104,26 @@ async def test_held_job_keeps_the_objects_for_its_service(harness: Harness, add_
     await harness.set_route("orders", limits=[{"rate": "1/h"}])
     for _ in range(2):
         await shop.send("orders")
+    await asyncio.sleep(3.5 * INTERVAL)
+    assert needed.exists()
+
+
+@pytest.mark.parametrize("state", ["waiting", "running", "lost"])
+async def test_job_that_has_waited_for_a_year_keeps_the_objects_for_its_service(
+    harness: Harness, add_object: AddObject, state: str
+) -> None:
+    needed = add_object("shop/calls/orders", days=365)
+    await harness.start("orders")
+    await harness.start("shop")
+    report = Report(state=JobState.RUNNING, created_ms=harness.now_ms - 365 * DAY * 1000)
+    later_ms = harness.now_ms + DAY * 1000
+    if state == "lost":
+        await harness.store.mark_data_loss("shop")
+    elif state == "waiting":
+        report = replace(report, state=JobState.RETRYING, reason=f"{WAITING_PREFIX}approval", major=1, due_ms=later_ms)
+        await harness.store.update_jobs("orders", "shop", {"a": report})
+    else:
+        await harness.store.update_jobs("orders", "shop", {"a": replace(report, lease_until_ms=later_ms)})
     await asyncio.sleep(3.5 * INTERVAL)
     assert needed.exists()
 
