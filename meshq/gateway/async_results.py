@@ -88,6 +88,7 @@ _STATE_TEXTS = {
     "scheduled": "Waiting to start",
     "queued": "Waiting to start",
     "running": "In progress",
+    "waiting": "Waiting to continue",
     "retrying": "Waiting for another attempt",
 }
 _PROGRESS_PAGE = Path(__file__).with_name("progress.html").read_text("utf-8")

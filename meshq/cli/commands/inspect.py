@@ -222,11 +222,15 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
         notes.append(f"{format_latency(message['childWaitSeconds'])} waiting for children")
     if message["decision"] == "retry":
         notes.append("will be retried")
+    elif message["decision"] == "wait":
+        notes.append("waits for a value")
     elif message["decision"] == "dead":
         notes.append("dead letter")
     return [
         Cell(format_local_time(message["at"])),
-        Cell(sanitize_line(code).rjust(3), "green" if is_success_code(code) else "red"),
+        Cell(
+            sanitize_line(code).rjust(3), "green" if is_success_code(code) or message["decision"] == "wait" else "red"
+        ),
         Cell(format_latency(message["seconds"]).rjust(7)),
         Cell(f"{sanitize_line(message['from'])} → {sanitize_line(format_topic(message['to'] or '(none)'))}"),
         Cell(sanitize_line(label), "bold"),

@@ -212,6 +212,7 @@ _RECORDED_ENDINGS = {
     AttemptOutcome.CANCELLED: "was cancelled",
     AttemptOutcome.RETRIED: "failed; scheduled for a retry",
     AttemptOutcome.DEFERRED: "was deferred",
+    AttemptOutcome.WAITED: "ran until a wait",
     AttemptOutcome.REQUEUED: "was requeued",
     AttemptOutcome.INTERRUPTED: "was interrupted by a drain",
     AttemptOutcome.LOST: "ended, because its instance was lost",
@@ -250,6 +251,7 @@ def _derive_queue_waits(past_steps: Iterable[Step], message_id: str) -> Iterable
     last_enqueue_by_topic: dict[str, _Enqueue] = {}
     recorded_end_ms = 0
     is_delayed = False
+    has_waited = False
     for step in past_steps:
         if step["step"] == "job":
             recorded_end_ms = step["at"] + max(1, round(1000 * step.get("seconds", 0)))
@@ -266,12 +268,15 @@ def _derive_queue_waits(past_steps: Iterable[Step], message_id: str) -> Iterable
         started_ms = min(enqueued_ms, step["at"])
         seconds = (step["at"] - started_ms) / 1000
         detail = "in the queue"
-        if step["attempt"] > 1:
+        if has_waited:
+            detail = "for a value, and in the queue"
+        elif step["attempt"] > 1:
             detail = "for its retry, and in the queue"
         elif is_delayed and not step["replays"]:
             detail = "for its delay, and in the queue"
         wait = {"id": message_id, "step": "waited", "by": "", "topic": topic, "detail": detail}
         yield wait | {"at": started_ms, "seconds": seconds}
+        has_waited = step["decision"] == "wait"
         # An attempt may fail within its first millisecond; the next wait must still sort after it.
         attempt_ended_ms = max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
         last_enqueue_by_topic[topic] = _Enqueue(step["replays"], attempt_ended_ms)
@@ -362,6 +367,8 @@ def _describe_attempt(step: Step) -> str:
     replay_suffix = f" after replay {step['replays']}" if step["replays"] else ""
     if code == decision == "cancelled":
         return f"attempt {step['attempt']}: cancelled"
+    if decision == "wait":
+        return f"attempt {step['attempt']}{replay_suffix}: ran until a wait"
     if isinstance(code, int):
         result = f"the app returned {code}"
     elif code == "too-large":
@@ -455,7 +462,7 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
         return _Outcome("done", f"{step['by']} has handled it")
     if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
         return _Outcome("retrying", f"{format_topic(step['topic'])} will retry it at {format_unix_ms(step['retryAt'])}")
-    if decision in ("retry", "requeued"):
+    if decision in ("retry", "requeued", "wait"):
         return _outcome_without_record(step["topic"], data)
     return _Outcome("failed", f"{format_topic(step['topic'])} did not handle it")
 
@@ -481,13 +488,19 @@ def _outcome_from_job(job: ListedJob, data: _TraceData) -> _Outcome:
             f"{service}, but may still be running or have finished",
         )
     if state is JobState.RUNNING:
-        return _Outcome("running", f"in flight at {record.instance}, attempt {record.attempt}")
+        return _Outcome("running", f"in flight at {record.instance}, attempt {record.attempt_number}")
     topics = {step["topic"] for step in data.steps if step["id"] == data.id and step.get("topic")}
     admission_note = _describe_admission(data, topics, _DURABLE_QUEUE_KINDS)
     due_at = format_unix_ms(record.due_ms)
     if state is JobState.RETRYING:
         return _Outcome(
             "retrying", f"{service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else admission_note)
+        )
+    if state is JobState.WAITING:
+        fields = record.describe(now_ms)
+        names = " or ".join(fields["waitingFor"])
+        return _Outcome(
+            "waiting", f"waiting for {names} since {fields['waitingSince']}, until {fields['waitingUntil']}"
         )
     if state is JobState.SCHEDULED:
         return _Outcome("waiting", f"delayed until {due_at}, as requested by the sender")

@@ -22,6 +22,7 @@ from meshq.core.delivery.decisions import (
     ReturnCall,
     SendToDeadLetters,
 )
+from meshq.core.delivery.waits import Wait
 from meshq.core.diagnostics.display import format_request
 from meshq.core.errors import Problem
 from meshq.core.http.messages import HttpResponse, RequestFailure
@@ -44,6 +45,7 @@ DECISION_NAMES = {
     HttpResponse: "responded",
     Completion: "done",
     RetryAfterDelay: "retry",
+    Wait: "wait",
     SendToDeadLetters: "dead",
     Requeue: "requeued",
     ReturnCall: "requeued",
@@ -208,7 +210,7 @@ class Journal:
         decision: object,
         child_wait_seconds: float = 0.0,
     ) -> None:
-        decision_type = type(decision)
+        decision_type = Wait if isinstance(decision, RetryAfterDelay) and decision.wait else type(decision)
         if isinstance(outcome, HttpResponse):
             status = outcome.effective_status
             code: int | str | None = status

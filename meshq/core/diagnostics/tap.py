@@ -63,7 +63,8 @@ class TapFilter(NamedTuple):
             version: The handling instance's version, or None if the sender reports the message.
         """
         code = str(entry.code)
-        if self.failed_only and is_success_code(code):
+        is_wait = isinstance(entry, AttemptEntry) and DECISION_NAMES[entry.decision] == "wait"
+        if self.failed_only and (is_wait or is_success_code(code)):
             return False
         is_in_status_class = self.status.endswith("xx") and code.startswith(self.status[0])
         if self.status not in ("", code) and not is_in_status_class:

@@ -22,6 +22,7 @@ class SpanKind(StrEnum):
     QUEUE = "queue"  # it is due, and waits for an instance, a slot or a limit
     ATTEMPT = "attempt"
     BACKOFF = "backoff"  # it waits for its retry
+    WAIT = "wait"  # it waits for a value
     FINISHED = "finished"  # it had ended, and was later replayed or submitted again
     OMITTED = "omitted"  # the record has dropped the attempts of this time
 
@@ -69,7 +70,12 @@ _WAIT_REGEX = re.compile(f"{_NUMBER}(?:-{_NUMBER}-{_NUMBER})?")
 _ATTEMPT_REGEX = re.compile(f"{_NUMBER} {_NUMBER} {_NUMBER} {_NUMBER} ({'|'.join(AttemptOutcome)}) {_NUMBER} (.*)")
 _ONGOING_WAIT_REGEX = re.compile("(^|,)[0-9]+$")
 _OMISSION_PREFIX = ";"
-_FINAL_OUTCOMES = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.CANCELLED)
+_PAUSES_BY_OUTCOME = {
+    AttemptOutcome.SUCCEEDED: SpanKind.FINISHED,
+    AttemptOutcome.FAILED: SpanKind.FINISHED,
+    AttemptOutcome.CANCELLED: SpanKind.FINISHED,
+    AttemptOutcome.WAITED: SpanKind.WAIT,
+}
 _REASONS_WITHOUT_ATTEMPT = (dead_letters.DELIVERY_LIMIT, dead_letters.INTERRUPTED)
 """A holder takes the lease of such a job, which records a start, only to dead-letter it."""
 
@@ -176,7 +182,7 @@ def describe_timeline(record: JobRecord, now_ms: int) -> list[dict[str, Any]]:
         if attempt.number:
             spans.append(_describe_attempt(attempt))
         cursor_ms = attempt.ended_ms
-        pause = SpanKind.FINISHED if attempt.outcome in _FINAL_OUTCOMES else SpanKind.BACKOFF
+        pause = _PAUSES_BY_OUTCOME.get(attempt.outcome, SpanKind.BACKOFF)
     end_ms = record.finished_ms if record.is_finished else now_ms
     if not attempts or attempts[-1].outcome is not AttemptOutcome.RUNNING:
         spans += _describe_wait(pause, cursor_ms, record.ready_ms, end_ms)
