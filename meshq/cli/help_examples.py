@@ -26,6 +26,7 @@ EXAMPLES = {
     "trace": ("trace 383e312cd222b317aca3ba4676f3dadf", "trace 383e312cd222 -o json"),
     "jobs list": ("jobs list", "jobs list ocr --state failed --since 2h", "jobs list --label order=7 -o json"),
     "jobs show": ("jobs show 383e312cd222",),
+    "jobs wake": ("jobs wake 383e312cd222",),
     "jobs cancel": ("jobs cancel 383e312cd222", "jobs cancel --service ocr --path /convert --dry-run"),
     "jobs schedules": ("jobs schedules", "jobs schedules reports -o json"),
     "dead list": ("dead list", "dead list orders@2 --reason attempts --since 2h"),

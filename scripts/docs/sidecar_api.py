@@ -28,6 +28,7 @@ SHARED_MODELS = (models.JobPage, models.Service, models.ServiceWithInstances, mo
 """The responses that the sidecar and the control API have in common. The models that these use are included."""
 PENDING_JOB_FIELDS = (
     "state", "attempt", "instance", "progress", "labels", "lastStatus", "lastError", "limit", "nextAt", "cancelRequested",
+    "waitingFor", "waitingSince", "waitingUntil",
 )  # fmt: skip
 CONTROL_ONLY_JOB_FIELDS = ("hasChildren", "waitingForChildren")
 CONTROL_ONLY_INSTANCE_FIELDS = ("error", "admission", "ejectedBy")

@@ -57,9 +57,9 @@ def queues(
     """Show backlogs and message rates, or purge a backlog.
 
     A topic is one major version of a service, and its row adds up all of its queues. QUEUED messages are waiting for
-    delivery, LIMITED jobs for a limit, and DELAYED jobs for their scheduled time or a retry. IN FLIGHT messages are being
-    processed. RETRYING counts both the jobs and the events that await another attempt. JSON and YAML output always has
-    one record per queue.
+    delivery, LIMITED jobs for a limit, and DELAYED jobs for their scheduled time, a retry or a value. IN FLIGHT messages
+    are being processed. RETRYING counts both the jobs and the events that await another attempt. JSON and YAML output
+    always has one record per queue.
 
     `purge SERVICE` permanently removes the QUEUED, LIMITED, DELAYED and RETRYING messages, and cancels the jobs among
     them. It exits with 1 if a queue could not be purged.

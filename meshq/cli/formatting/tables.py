@@ -566,7 +566,7 @@ def _format_age(timestamp: str, now: datetime) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """Format a duration with at most two units: 1.3s, 42s, 5m10s, 3h05m."""
+    """Format a duration with at most two units: 1.3s, 42s, 5m10s, 3h05m, 6d23h."""
     if seconds is None:
         return UNKNOWN_PLACEHOLDER
     if seconds < 10:
@@ -576,4 +576,5 @@ def format_duration(seconds: float | None) -> str:
     minutes, remainder = divmod(round(seconds), 60)
     if minutes < 60:
         return f"{minutes}m{remainder:02}s"
-    return f"{minutes // 60}h{minutes % 60:02}m"
+    hours = minutes // 60
+    return f"{hours}h{minutes % 60:02}m" if hours < 100 else f"{hours // 24}d{hours % 24:02}h"

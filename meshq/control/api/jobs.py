@@ -25,6 +25,7 @@ from meshq.control.api.parameters import (
 from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.dead_letters.views import parse_since
 from meshq.control.errors import ConflictError
+from meshq.control.jobs.data import describe_job_data
 from meshq.control.jobs.operations import MAX_DESCRIBED_DESCENDANTS, describe_listed_job
 from meshq.control.jobs.schedules import describe_schedules
 from meshq.control.jobs.stats import compute_job_stats
@@ -183,6 +184,25 @@ async def get_job_result(job: MessageId, mesh: Mesh, request: Request, reveal: R
     """Return the result of a job that has succeeded or failed, while it is stored. A 404 gives the reason."""
     authorize_reveal(request, reveal)
     return await mesh.job_admin.describe_result(await mesh.job_admin.find(job), reveal)
+
+
+@operator_router.get("/v1/jobs/{job}/data", response_model=models.JobData, responses=error_responses(404))
+async def get_job_data(job: MessageId, mesh: Mesh, request: Request, reveal: RevealParam = False) -> Any:
+    """Return a job's values, and its request if it waits or is in a long backoff."""
+    authorize_reveal(request, reveal)
+    return await describe_job_data(mesh.store, await mesh.job_admin.find(job), reveal)
+
+
+@change_router.post(
+    "/v1/jobs/{job}/wake",
+    status_code=202,
+    response_model=models.Job,
+    response_description="The job is in its queue, or has already started.",
+    responses=error_responses(404, 409),
+)
+async def wake_job(job: MessageId, mesh: Mesh, _: NoOptions | None = None) -> Any:
+    """Run a job now that waits, or is in a backoff of at least 30 s. It waits again if it still lacks its value."""
+    return describe_listed_job(await mesh.job_admin.wake(job, mesh.publish_job), mesh.clock.mesh_ms())
 
 
 @change_router.delete(

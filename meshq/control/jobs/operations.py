@@ -1,4 +1,4 @@
-"""Lists, finds and cancels jobs for operators. Only the job history is read, never a queue.
+"""Lists, finds, wakes and cancels jobs for operators. Only the job history is read, never a queue.
 
 A job is an asynchronous call, and the job history has a record of each in Redis. A job that another job's handler sends
 is that job's child. A record is stale if the instance that held the job has stopped reporting.
@@ -6,6 +6,7 @@ is that job's child. A record is stale if the instance that held the job has sto
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,10 +36,11 @@ from meshq.core.parsing.units import pluralize
 from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import Clock, Store, StoreDataError
+from meshq.interfaces import Clock, Store, StoreDataError, StoreUnavailableError
 from meshq.messaging.jobs.descendants import find_descendants, prepare_cancellation
 from meshq.messaging.jobs.filter_cancellation import FilterCancellation
 from meshq.messaging.jobs.history_writer import CancelOutcome, cancel_job, cancel_jobs
+from meshq.messaging.jobs.wake import NOT_WAKEABLE_DETAIL, Publish, wake_job
 
 MAX_LOADED_JOBS = 200_000
 """The number of jobs that a tree, or the search for an ID, reads into memory."""
@@ -155,6 +157,23 @@ class JobAdmin:
                 Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
             )
         return jobs[0]
+
+    async def wake(self, id_or_prefix: str, publish: Publish) -> ListedJob:
+        """Let a job run now, and return it in its new state.
+
+        Raises:
+            ConflictError: The job cannot be woken.
+            NotFoundError: See `find`.
+            ProblemError: The broker has not confirmed the job's message, or see `find`.
+        """
+        job = await self.find(id_or_prefix)
+        store = self.get_store()
+        if not await wake_job(store, publish, job):
+            state = job.record.get_state(self.clock.mesh_ms())
+            raise ConflictError(f"job {shorten_id(job.id)} was not woken (state: {state}): {NOT_WAKEABLE_DETAIL}")
+        with suppress(StoreUnavailableError):  # the job has been woken anyway
+            job = job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
+        return job
 
     async def cancel(self, id_or_prefix: str) -> ListedJob | None:
         """Cancel a job and its unfinished descendants.

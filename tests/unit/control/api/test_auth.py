@@ -33,6 +33,8 @@ OPERATOR_REQUESTS = [
     ("GET", "/v1/schedules"),
     ("GET", "/v1/jobs/0123abcd"),
     ("GET", "/v1/jobs/0123abcd/result"),
+    ("GET", "/v1/jobs/0123abcd/data"),
+    ("POST", "/v1/jobs/0123abcd/wake"),
     ("DELETE", "/v1/jobs/0123abcd"),
     ("GET", "/v1/job-cancellation?service=orders"),
     ("POST", "/v1/job-cancellation?service=orders"),

@@ -69,6 +69,20 @@ async def test_cancellation_passes_through_finished_jobs_of_other_services(harne
     assert await get_states(harness, leaf_id, unrelated_id) == ["cancelled", "scheduled"]
 
 
+async def test_job_that_waits_for_a_value_is_cancelled_with_its_child(harness: Harness) -> None:
+    crm = await harness.start("crm")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("crm", headers=ACME)
+    request = await crm.app.next_request()
+    child_id = await crm.send("crm", headers=DELAYED | {"Meshq-Parent": job_id})
+    request.respond(429, headers={"Meshq-Wait": "approval=7d"})
+    await asyncio.sleep(1)
+
+    assert await cancel(shop) == {"jobs": 1, "incomplete": []}
+    assert await get_states(harness, job_id, child_id) == ["cancelled"] * 2
+    assert (await crm.api(f"PUT /v1/jobs/{job_id}/values/approval", body=b"true")).status == 410
+
+
 async def test_unique_job_of_another_service_outlives_its_cancelled_sender(harness: Harness) -> None:
     crm = await harness.start("crm")
     shop = await harness.start_client("shop")

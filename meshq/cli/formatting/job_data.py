@@ -1,0 +1,31 @@
+"""Formats the response of `GET /v1/jobs/{job}/data` for `meshq jobs show`."""
+
+from typing import Any
+
+from meshq.cli.formatting.tables import sanitize_line
+from meshq.core.parsing.units import pluralize
+
+
+def format_job_data(data: dict[str, Any], *, is_waiting: bool) -> dict[str, str]:
+    """Return the text of the parts `request` and `values`, unless they are empty. It still needs `sanitize_text`."""
+    values = [sanitize_line(f"{name} = {text}") for name, text in data["values"].items()]
+    if data["valuesIncomplete"]:
+        values.append("(only the broker has some of the values)")
+    texts = {"values": "\n".join(values)}
+    if data["request"]:
+        texts["request"] = _format_request(data["request"])
+    elif is_waiting:
+        texts["request"] = "(only the broker has the request)"
+    return {name: text for name, text in texts.items() if text}
+
+
+def _format_request(request: dict[str, Any]) -> str:
+    head = [f"{request['method']} {request['path']}", *(f"{name}: {value}" for name, value in request["headers"])]
+    notes = []
+    if request["bodyObject"]:
+        notes.append(f"({pluralize(request['size'], 'byte')}, stored at {request['bodyObject']} in the object store)")
+    if request["bodyEncoding"] == "base64":
+        notes.append("(shown in base64)")
+    if request["bodyTruncated"]:
+        notes.append("(truncated)")
+    return "\n".join([*map(sanitize_line, head), "", *notes, request["body"]]).rstrip()
