@@ -1,9 +1,10 @@
-// The page of one job: its details, the timeline of its tree, its result, its dead letter and its trace.
+// The page of one job: its details, the timeline of its tree, its data, its result, its dead letter and its trace.
 import { getJson, request } from "./api.js";
 import { REASON_LABELS, deadLetterActions } from "./dead_letters.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { formatInlineCode, formatService, formatTimestamp, pluralize } from "./format.js";
+import { drawJobData } from "./job_data.js";
 import {
   PENDING_STATES,
   RESULT_NOT_STORED,
@@ -19,10 +20,12 @@ import { drawBody, drawDeadLetter, drawRevealNote, drawTrace } from "./message.j
 import { createTimeline } from "./timeline.js";
 
 const MAX_DESCENDANTS = 2000; // the control API's limit
+const WAKE_HINT = "Run the job now. It waits again if it still lacks its value.";
 
 // Returns a function that draws one part of a job's page. A trace queries every sidecar, and a search for a dead letter
-// reads queues, so a part is loaded again only when the job has changed, or on request.
-function createJobSection(render, title, getPath, drawContent) {
+// reads queues, so a part is loaded again only when the job has changed, or on request. Without `hasHeading`, the content
+// has its own headings, and may be empty.
+function createJobSection(render, title, getPath, drawContent, hasHeading = true) {
   let loadedVersion = null;
   let result = {};
 
@@ -39,17 +42,17 @@ function createJobSection(render, title, getPath, drawContent) {
   }
 
   return (job) => {
-    const version = [job.state, job.attempt, job.finishedAt].join();
+    const version = [job.state, job.attempt, job.startedAt, job.finishedAt].join();
     if (version !== loadedVersion) load(job, version);
     const { body, error } = result;
     const retryButton = h("button.link", { type: "button", onclick: () => load(job, version) }, "Try again");
     return h(
       "div",
       { id: `job-${title.toLowerCase().replaceAll(" ", "-")}` },
-      h("h2", null, title),
+      (hasHeading || error) && h("h2", null, title),
       error && h("p.muted", null, "Not available: ", formatInlineCode(error.message), ". ", retryButton),
-      !body && !error && h("p.empty", null, "Loading…"),
-      body && drawContent(body, () => load(job, version, true)),
+      hasHeading && !body && !error && h("p.empty", null, "Loading…"),
+      body && drawContent(body, () => load(job, version, true), job),
     );
   };
 }
@@ -79,9 +82,10 @@ export function jobPage(render, id) {
   const removedDeadLetters = new WeakSet();
   const traceSection = createJobSection(render, "Trace", (jobId) => `/v1/trace/${jobId}`, drawJobTrace);
   const resultSection = createJobSection(render, "Result", (jobId) => `/v1/jobs/${jobId}/result`, drawResult);
+  const dataSection = createJobSection(render, "Data", (jobId) => `/v1/jobs/${jobId}/data`, drawJobData, false);
   const getDeadLetterPath = (jobId) => `/v1/dead?id=${jobId}&full=true`;
   const deadLetterSection = createJobSection(render, "Dead letter", getDeadLetterPath, drawDeadLetters);
-  let cancelError = null;
+  let failure = null; // the notice about the last action, if that has failed
 
   async function runAction(action, deadLetter) {
     if (await actions[action](deadLetter.topic ?? "lost", [deadLetter.id])) removedDeadLetters.add(deadLetter);
@@ -104,9 +108,14 @@ export function jobPage(render, id) {
       dismissLabel: "Keep job",
       isDestructive: true,
     });
-    if (formData === null) return;
-    cancelError = null;
-    await request("DELETE", `/v1/jobs/${encodeURIComponent(job.id)}`).catch((error) => (cancelError = error));
+    if (formData !== null) await change("DELETE", `/v1/jobs/${encodeURIComponent(job.id)}`, "The job was not cancelled");
+  }
+
+  const wake = (job) => change("POST", `/v1/jobs/${encodeURIComponent(job.id)}/wake`, "The job was not woken");
+
+  async function change(method, path, failureSummary) {
+    failure = null;
+    await request(method, path).catch((error) => (failure = ["bad", failureSummary, error.message]));
     poller.reload();
   }
 
@@ -125,7 +134,7 @@ export function jobPage(render, id) {
         h("p.id", null, job?.id ?? id),
         drawNotices([
           error && ["bad", job ? "This page is out of date" : "Cannot show the job", error.message],
-          cancelError && ["bad", "The job was not cancelled", cancelError.message],
+          failure,
           job?.stale && ["warning", "This state is unconfirmed", "The job's instance has stopped reporting."],
           job?.reason === RESULT_NOT_STORED && ["warning", "The sender cannot read the result", job.error],
           job?.state === "unknown" && job.error && ["bad", "The job's record is unreadable", job.error],
@@ -136,11 +145,14 @@ export function jobPage(render, id) {
           "p.buttons.links",
           { id: "job-actions" },
           !job && error && h("a", { href: `#/message/${encodeURIComponent(id)}` }, "Search the traces and dead letters"),
+          ["waiting", "retrying"].includes(job?.state) &&
+            h("button", { type: "button", title: WAKE_HINT, onclick: () => wake(job) }, "Wake"),
           PENDING_STATES.some((state) => state === job?.state || job?.descendantCounts?.[state]) &&
             !job.cancelRequested &&
             h("button", { type: "button", onclick: () => cancel(job) }, "Cancel job"),
         ),
         job && drawTimeline(job),
+        job && dataSection(job),
         ["succeeded", "failed"].includes(job?.state) && resultSection(job),
         job && (job.state === "failed" || expectsDeadLetter) && deadLetterSection(job),
         actions.draw(),
@@ -156,6 +168,8 @@ function drawDetails(job) {
     ["State", h("span", { role: "status" }, drawState(job))],
     ["Progress", drawProgress(job)],
     ["Waiting for", formatAwaited(job)],
+    ["Waiting since", job.waitingSince && formatTimestamp(job.waitingSince)],
+    ["Waiting until", job.waitingUntil && formatTimestamp(job.waitingUntil)],
     ["Replaced by", job.replacedBy && h("a.id", { href: jobUrl(job.replacedBy) }, job.replacedBy)],
     ["Reason", job.state === "failed" && job.reason && (REASON_LABELS[job.reason] ?? job.reason)],
     ["Error", job.state === "failed" && job.error],

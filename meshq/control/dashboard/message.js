@@ -195,16 +195,19 @@ export function drawDeadLetter(deadLetter, runAction, reveal) {
         h("code", null, `meshq dead show --full-body ${formatTopic(deadLetter.topic ?? "lost")} ${deadLetter.id}`),
         " shows all of it.",
       ),
-    deadLetter.headers?.length > 0 &&
-      h(
-        "details",
-        null,
-        h("summary", null, pluralize(deadLetter.headers.length, "header")),
-        h(
-          "dl",
-          null,
-          deadLetter.headers.map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
-        ),
-      ),
+    drawHeaders(deadLetter),
   );
 }
+
+export const drawHeaders = ({ headers }) =>
+  headers?.length > 0 &&
+  h(
+    "details",
+    null,
+    h("summary", null, pluralize(headers.length, "header")),
+    h(
+      "dl",
+      null,
+      headers.map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
+    ),
+  );

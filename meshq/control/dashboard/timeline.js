@@ -3,7 +3,7 @@
 // Many similar children form a *group*. It has one row in which each child is a thin line, and lists only a few of them.
 import { h } from "./dom.js";
 import { formatCount, formatService, formatTimestamp, pluralize } from "./format.js";
-import { drawLabels, drawProgress, drawState, drawStateCount, jobUrl, jobsUrl } from "./jobs.js";
+import { drawLabels, drawProgress, drawState, drawStateCount, formatAwaited, jobUrl, jobsUrl } from "./jobs.js";
 
 const MAX_UNGROUPED_SIBLINGS = 12;
 const INITIAL_GROUP_ROWS = 5;
@@ -15,7 +15,7 @@ const TICK_STEPS_MS = [
   ...[1, 2, 5, 10, 20, 50, 100, 200, 500],
   ...[1, 2, 5, 10, 15, 30].map((seconds) => seconds * 1000),
   ...[1, 2, 5, 10, 15, 30].map((minutes) => minutes * 60000),
-  ...[1, 2, 3, 6, 12, 24, 48, 168].map((hours) => hours * 3600000),
+  ...[1, 2, 3, 6, 12, 24, 48, 168, 720, 2160].map((hours) => hours * 3600000),
 ];
 // The kinds of bars, in the order in which they are drawn. style.css gives each its appearance.
 const BAR_LABELS = {
@@ -23,6 +23,7 @@ const BAR_LABELS = {
   finished: "Finished, until it was restarted",
   delay: "Delay",
   backoff: "Retry backoff",
+  wait: "Waiting for a value",
   queue: "Queue wait",
   attempt: "Processing",
   stopped: "Stopped attempt",
@@ -33,6 +34,7 @@ const OUTCOMES = {
   running: { bar: "attempt", text: "running" },
   succeeded: { bar: "attempt", text: "succeeded" },
   deferred: { bar: "attempt", text: "deferred by the app" },
+  waited: { bar: "attempt", text: "ran until a wait" },
   failed: { bar: "failed", text: "failed" },
   retried: { bar: "failed", text: "failed" },
   lost: { bar: "failed", text: "its instance stopped reporting" },
@@ -137,7 +139,8 @@ function formatElapsed(ms, secondDigits = 1) {
   if (seconds < 60) return `${seconds} s`;
   const wholeSeconds = secondDigits > 1 ? seconds : Math.round(seconds);
   const parts = [
-    [Math.floor(wholeSeconds / 3600), "h"],
+    [Math.floor(wholeSeconds / 86400), "d"],
+    [Math.floor(wholeSeconds / 3600) % 24, "h"],
     [Math.floor(wholeSeconds / 60) % 60, "min"],
     [Number((wholeSeconds % 60).toFixed(secondDigits)), "s"],
   ];
@@ -222,7 +225,7 @@ function drawSummary({ root, nodes }) {
   const kinds = new Set(nodes.flatMap(({ bars }) => bars.map(({ kind }) => kind)));
   const drawName = (kind) => [h("span.swatch", null, h("span.bar", { "data-kind": kind })), BAR_LABELS[kind]];
   const drawTotal = (name, ms) => h("div", null, h("dt", null, name), h("dd", null, formatElapsed(ms)));
-  const ownKinds = ["delay", "queue", "attempt", "children", "backoff"].filter(
+  const ownKinds = ["delay", "queue", "attempt", "children", "wait", "backoff"].filter(
     (kind) => root.totals[kind] > 0 || kind === "queue" || kind === "attempt",
   );
   const otherKinds = Object.keys(BAR_LABELS).filter((kind) => kinds.has(kind) && !ownKinds.includes(kind));
@@ -316,7 +319,8 @@ export function createTimeline(render) {
         h("span.timeline-state", null, drawState(job)),
         h("span.timeline-duration", null, formatElapsed(node.end - node.start)),
       ),
-      job.limit && h("p.timeline-note.muted", { style: indent(depth) }, `waiting for ${job.limit}`),
+      (job.limit || job.waitingFor) &&
+        h("p.timeline-note.muted", { style: indent(depth) }, `waiting for ${formatAwaited(job)}`),
       isSelected && drawDetails(node, depth, view.scale),
     );
     const drawItem = (item) => (item.members ? drawGroup(item, depth + 1, view) : drawJob(item, depth + 1, view));

@@ -441,6 +441,48 @@ def test_jobs_are_paged_filtered_and_cancelled_by_filter(page: Page, tmp_path: P
         page.get_by_role("button", name="1 scheduled", exact=True).wait_for()
 
 
+WAITING_APP_SOURCE = """
+from meshq import Context, Service
+from starlette.responses import Response
+
+service = Service("reviews")
+runs = []
+
+
+@service.post("/review")
+async def review(ctx: Context) -> Response:
+    runs.append(ctx.message_id)
+    await ctx.mesh.api_request("PUT", f"/v1/jobs/{ctx.message_id}/values/summary", {"text": "<img src=x>"})
+    return Response(status_code=429, headers={"Meshq-Wait": "approval=7d"}) if len(runs) == 1 else Response()
+
+
+service.run()
+"""
+
+
+def test_job_page_shows_why_a_job_waits_and_wakes_it(page: Page, tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo_app("reviews", free_port_block()))
+    (tmp_path / "mesh" / "app.py").write_text(WAITING_APP_SOURCE)
+    with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        http_request(dev.control_url, "POST", "/v1/call/reviews/review", '{"token": "hunter2"}', Prefer="respond-async")
+        page.goto(f"{dev.control_url}/#/jobs?state=waiting")
+        assert read_row(page, "Jobs", "waiting")["Progress"] == "waiting for approval"
+
+        page.click("a:text-is('/review')")
+        page.wait_for_selector(".job-values >> text=<img src=x>")
+        assert "Waiting until" in page.inner_text("#job-details")
+        assert "hunter2" not in page.inner_text("main")
+        assert find_accessibility_violations(page) == []
+        page.get_by_role("button", name="Reveal").click()
+        page.wait_for_selector("text=hunter2")
+
+        page.get_by_role("button", name="Wake").click()
+        page.wait_for_selector("#job-details [data-state='succeeded']")
+        assert page.locator(".track [data-kind='wait']").count() == 1
+        assert page.locator(".track :is([data-kind='backoff'], [data-kind='failed'])").count() == 0
+
+
 def test_job_page_shows_the_attempts_the_result_and_the_dead_letter(
     page: Page, busy_mesh: tuple[DevProcess, str]
 ) -> None:

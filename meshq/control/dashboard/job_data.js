@@ -1,0 +1,25 @@
+// The parts of a job's page that show a response of `GET /v1/jobs/{id}/data`.
+import { h } from "./dom.js";
+import { drawBody, drawHeaders, drawRevealNote, indentJson } from "./message.js";
+
+const drawRequest = (request) => [
+  h("p", null, h("code", null, `${request.method} ${request.path}`)),
+  drawBody(request),
+  request.bodyTruncated && h("p.muted", null, "The body is truncated."),
+  drawHeaders(request),
+];
+
+const drawValue = ([name, text]) => [h("dt", null, name), h("dd", null, h("pre", { tabindex: "0" }, indentJson(text)))];
+
+export function drawJobData(data, reveal, { state }) {
+  const values = Object.entries(data.values);
+  const hasRequest = data.request || state === "waiting";
+  return [
+    drawRevealNote(data, reveal),
+    hasRequest && h("h2", null, "Request"),
+    hasRequest && (data.request ? drawRequest(data.request) : h("p.empty", null, "Only the broker has the request.")),
+    (values.length > 0 || data.valuesIncomplete) && h("h2", null, "Values"),
+    values.length > 0 && h("dl.job-values", null, values.map(drawValue)),
+    data.valuesIncomplete && h("p.muted", null, "Only the broker has some of the values."),
+  ];
+}
