@@ -188,7 +188,7 @@ async def get_job_result(job: MessageId, mesh: Mesh, request: Request, reveal: R
 
 @operator_router.get("/v1/jobs/{job}/data", response_model=models.JobData, responses=error_responses(404))
 async def get_job_data(job: MessageId, mesh: Mesh, request: Request, reveal: RevealParam = False) -> Any:
-    """Return a job's values, and its request if it waits or is in a long backoff."""
+    """Return a job's values and output, and its request if it waits or is in a long backoff."""
     authorize_reveal(request, reveal)
     return await describe_job_data(mesh.store, await mesh.job_admin.find(job), reveal)
 

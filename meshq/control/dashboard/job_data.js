@@ -11,6 +11,11 @@ const drawRequest = (request) => [
 
 const drawValue = ([name, text]) => [h("dt", null, name), h("dd", null, h("pre", { tabindex: "0" }, indentJson(text)))];
 
+const drawPart = (part) => [
+  h("dt", null, part.part || "(no part)"),
+  h("dd", null, drawBody(part), part.bodyTruncated && h("p.muted", null, "The part is truncated.")),
+];
+
 export function drawJobData(data, reveal, { state }) {
   const values = Object.entries(data.values);
   const hasRequest = data.request || state === "waiting";
@@ -21,5 +26,6 @@ export function drawJobData(data, reveal, { state }) {
     (values.length > 0 || data.valuesIncomplete) && h("h2", null, "Values"),
     values.length > 0 && h("dl.job-values", null, values.map(drawValue)),
     data.valuesIncomplete && h("p.muted", null, "Only the broker has some of the values."),
+    data.output.length > 0 && [h("h2", null, "Output"), h("dl.job-values", null, data.output.map(drawPart))],
   ];
 }

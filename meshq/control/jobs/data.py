@@ -1,8 +1,9 @@
-"""Describes a job's request and values for operators, with their credentials redacted as in a dead letter."""
+"""Describes a job's request, values and output for operators, with their credentials redacted as in a dead letter."""
 
 import json
 from typing import Any
 
+from meshq.control.jobs.output import describe_output
 from meshq.core.diagnostics.display import display_message
 from meshq.core.diagnostics.redaction import REDACTED, redact_body
 from meshq.core.jobs.record import ListedJob
@@ -20,11 +21,14 @@ async def describe_job_data(store: Store, job: ListedJob, reveal: bool) -> dict[
     is_redacted = False
     if reply.copy:
         request, is_redacted = _describe_request(decode_request(job.service, reply.copy), reveal)
+    output = await describe_output(store, job, reveal)
+    is_redacted |= values != reply.values or any("redacted" in part for part in output)
     return {
         "request": request,
         "values": values,
         "valuesIncomplete": not reply.is_complete,
-        **({"redacted": True} if is_redacted or values != reply.values else {}),
+        "output": output,
+        **({"redacted": True} if is_redacted else {}),
     }
 
 

@@ -453,6 +453,7 @@ runs = []
 async def review(ctx: Context) -> Response:
     runs.append(ctx.message_id)
     await ctx.mesh.api_request("PUT", f"/v1/jobs/{ctx.message_id}/values/summary", {"text": "<img src=x>"})
+    await ctx.emit("<b>draft")
     return Response(status_code=429, headers={"Meshq-Wait": "approval=7d"}) if len(runs) == 1 else Response()
 
 
@@ -471,6 +472,7 @@ def test_job_page_shows_why_a_job_waits_and_wakes_it(page: Page, tmp_path: Path)
 
         page.click("a:text-is('/review')")
         page.wait_for_selector(".job-values >> text=<img src=x>")
+        page.wait_for_selector(".job-values >> text=<b>draft")
         assert "Waiting until" in page.inner_text("#job-details")
         assert "hunter2" not in page.inner_text("main")
         assert find_accessibility_violations(page) == []

@@ -55,6 +55,26 @@ async def test_request_and_values_are_redacted_unless_revealed(harness: Harness)
     assert ("hunter" in text, revealed.count("hunter")) == (False, 3)
 
 
+async def test_output_is_shown_by_part_without_earlier_attempts_or_credentials(harness: Harness) -> None:
+    llm = await harness.start("llm", MESHQ_RETRY="3:1s")
+    job_id = await (await harness.start_client("shop")).send("llm")
+    attempts: dict[int, list[tuple[str, Any]]] = {
+        503: [("scores", {"a": 1}), ("scores", 2), ("text", "draft")],
+        200: [("text", "use pass"), ("text", "word=hun"), ("text", "ter2")],
+    }
+    for status, entries in attempts.items():
+        request = await llm.app.next_request()
+        for part, data in entries:
+            await llm.api(f"POST /v1/jobs/{job_id}/output?part={part}", json=data)
+        request.respond(status)
+
+    assert (
+        'OUTPUT\nscores:\n  {"a":1}\n  2\ntext:\n  use password=[redacted]\n'
+        in (await harness.cli("jobs", "show", job_id)).out
+    )
+    assert "use password=hunter2" in (await harness.cli("jobs", "show", job_id, "--reveal")).out
+
+
 async def test_woken_job_waits_again_and_its_waits_are_neither_failures_nor_backoff(harness: Harness) -> None:
     reviews, job_id = await start_waiting(harness)
 
