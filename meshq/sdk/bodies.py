@@ -339,9 +339,9 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     if expected_type is None or expected_type is type(None):
         return None
     if body is None or (body == b"" and not content_type):
-        return None if expected_type is Any else _validate(expected_type, value=None)
+        return None if expected_type is Any else validate(expected_type, value=None)
     if is_msgpack(content_type):
-        return _validate(expected_type, _parse(_unpack_msgpack, body, "msgpack"))
+        return validate(expected_type, _parse(_unpack_msgpack, body, "msgpack"))
     is_json_type = _is_json(content_type)
     if expected_type is Any and not is_json_type:
         return _parse(bytes.decode, body, "UTF-8") if content_type.startswith("text/") else body
@@ -350,7 +350,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     # Try JSON whatever the content type. Only a body that is neither labelled as JSON nor valid JSON gets the 415.
     try:
         if expected_type is Any or expected_type in (dict, list):
-            return _validate(expected_type, _parse(json.loads, body, "JSON"))
+            return validate(expected_type, _parse(json.loads, body, "JSON"))
         adapter = get_type_adapter(expected_type)
         return _run_validation(lambda: adapter.validate_json(body))
     except InvalidBodyError as error:
@@ -363,7 +363,8 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     raise InvalidBodyError(INVALID_CODE, detail, status=UNSUPPORTED_MEDIA_TYPE)
 
 
-def _validate(expected_type: Any, value: Any) -> Any:
+def validate(expected_type: Any, value: Any) -> Any:
+    """Convert a parsed value to a type. Raise `InvalidBodyError` if it does not match."""
     if expected_type is Any or type(value) is expected_type:
         return value
     adapter = get_type_adapter(expected_type)

@@ -9,10 +9,10 @@ stores and retries; an event also has `Meshq-Event`. The handler's HTTP response
 import json
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, overload
 from urllib.parse import unquote
 
 from meshq.core.http.messages import HttpRequest
@@ -21,6 +21,8 @@ from meshq.sdk.output import Emitted, OutputWriter, encode_entry
 from meshq.sdk.progress import ProgressReporter
 from meshq.sdk.propagation import NestedCalls, call_in, current_step
 from meshq.sdk.reply import decode_headers
+from meshq.sdk.step_coverage import CoveredLoop, StepCoverage
+from meshq.sdk.steps import Steps
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread, get_running_loop_or_none
 
@@ -109,7 +111,7 @@ class Context:
         from meshq.sdk.sync import SyncMesh
 
         assert self._mesh is not None
-        return SyncMesh.from_mesh(self._mesh, LoopThread(self._loop))
+        return SyncMesh.from_mesh(self._mesh, CoveredLoop(self._loop, self.step_coverage))
 
     @cached_property
     def headers(self) -> Mapping[str, str]:
@@ -177,6 +179,11 @@ class Context:
         """The seconds remaining until the deadline, at least 0. None if `deadline` is None."""
         deadline = self.deadline
         return None if deadline is None else max(0.0, deadline - time.time())  # noqa: TID251 - the app's wall clock
+
+    @property
+    def now(self) -> datetime:
+        """The current time in UTC. In a `TestMesh`, it follows the virtual clock."""
+        return datetime.fromtimestamp(time.time(), UTC)  # noqa: TID251 - the app's wall clock
 
     @property
     def event(self) -> Event | None:
@@ -283,8 +290,107 @@ class Context:
 
         Raises:
             CallError: The job was cancelled or this attempt has ended (status 404), or the value is too large.
+            Problem: This is called in a step, and the handler has loaded the checkpoint outside that step.
         """
+        if current_step.get():
+            self._steps.check_checkpoint()
         return self.mesh.save_checkpoint(self.message_id, value)
+
+    @overload
+    def step[*Args, T](
+        self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: type[T]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def step[*Args](
+        self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: Any = Any
+    ) -> Coroutine[Any, Any, Any]: ...
+    def step[*Args](self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: Any = Any) -> Any:
+        """Call `function(*args)` once for this job, save its result, and return that result in every later run.
+
+        Await the result, unless the handler is synchronous. An exception is not saved, and a crash before the save repeats
+        the function. The save waits while Redis is unavailable or full. A job's values can have 128 KiB in total.
+
+        Args:
+            name: Unique within the job: up to 200 ASCII letters, digits and `_.:|+-`, starting with a letter or a digit.
+            function: An async or an ordinary function, which runs in the handler's own thread. It returns a JSON value, a
+                pydantic model or a dataclass. A `Job` or a `Published` is saved as its ID.
+            *args: The function's arguments. For keyword arguments, use a lambda or `functools.partial`.
+            returns: The type that the result is decoded as, also in the first run. Default: plain JSON values.
+
+        Raises:
+            Problem: The message is not a job, the name is invalid or was used before, or the result cannot be saved or
+                does not match `returns`. The job then fails without a retry.
+
+        Examples:
+            ```python
+            receipt = await ctx.step("deposit", ctx.mesh.call, "bank", "POST /pay", payment, returns=Receipt)
+            ```
+        """
+        return self._steps.step(name, function, args, returns)
+
+    @overload
+    def wait[T](self, name: str, timeout: Seconds, returns: type[T]) -> Coroutine[Any, Any, T | None]: ...
+    @overload
+    def wait(self, name: str, timeout: Seconds, returns: Any = Any) -> Coroutine[Any, Any, Any]: ...
+    def wait(self, name: str, timeout: Seconds, returns: Any = Any) -> Any:
+        """Return the value that `Job.signal` writes under `name`, or None after the timeout. Either is final.
+
+        Await the result, unless the handler is synchronous. If there is no value yet, this lets the running steps finish,
+        and ends the attempt with an exception that `except Exception` does not catch. **The handler runs again from its
+        beginning** when the value arrives, and at least once a day, so work that must not be repeated belongs in a `step`.
+
+        Args:
+            name: Unique within the job, as for `step`. To sleep, use a name that nobody signals.
+            timeout: Up to 366 days, counted from the job's first wait for `name`. A negative duration counts as 0.
+            returns: The type that the value is decoded as.
+
+        Raises:
+            Problem: The handler has sent a job, an event or a non-idempotent call that no saved step covers, unless that
+                had `idempotency_key=""`. Also raised in a step, and for the same mistakes as by `step`. The job then fails
+                without a retry.
+
+        Examples:
+            ```python
+            decision = await ctx.wait("approval", "7d", returns=Decision)
+            ```
+        """
+        return self._steps.wait(name, timeout, returns)
+
+    def wait_any(self, timeouts: Mapping[str, Seconds]) -> Coroutine[Any, Any, str]:
+        """Wait until one of up to 8 names has a signal or times out, and return that name. Every run gets the same one.
+
+        This works like `wait`, which then returns that name's value at once. If several names have values already, a signal
+        goes before a timeout, and a short timeout before a long one. Otherwise the order of `timeouts` decides.
+
+        Args:
+            timeouts: The timeout of each name, as for `wait`.
+
+        Raises:
+            Problem: As for `wait`.
+
+        Examples:
+            ```python
+            if await ctx.wait_any({"approval": "7d", "reminder": "1d"}) == "reminder":
+                await ctx.step("remind", send_reminder)
+            ```
+        """
+        return self._steps.wait_any(timeouts)  # type: ignore[no-any-return]
+
+    @property
+    def _steps(self) -> Steps:
+        if self._mesh is None:
+            raise RuntimeError("this Context was created without a mesh")
+        # Unlike `cached_property`, this gives concurrent threads the same object.
+        steps: Steps | None = vars(self).get("_step_runner")
+        return steps or vars(self).setdefault("_step_runner", Steps(self, self._mesh, LoopThread(self._loop)))
+
+    @property
+    def step_coverage(self) -> StepCoverage | None:
+        """The tracker of the calls that a wait would repeat. None unless the message is a job. Internal."""
+        if not self.is_job:
+            return None
+        coverage: StepCoverage | None = vars(self).get("_step_coverage")
+        return coverage or vars(self).setdefault("_step_coverage", StepCoverage())
 
     @property
     def is_job(self) -> bool:
@@ -351,5 +457,29 @@ if TYPE_CHECKING:
 
         def save_checkpoint(self, value: Any) -> None:  # type: ignore[override]
             """See `Context.save_checkpoint`."""
+
+        @overload  # type: ignore[override]
+        def step[*Args, T](
+            self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: type[T]
+        ) -> T: ...
+        @overload
+        def step[*Args](
+            self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: Any = Any
+        ) -> Any: ...
+        def step[*Args](
+            self, name: str, function: Callable[[*Args], object], /, *args: *Args, returns: Any = Any
+        ) -> Any:
+            """See `Context.step`."""
+
+        @overload  # type: ignore[override]
+        def wait[T](self, name: str, timeout: Seconds, returns: type[T]) -> T | None: ...
+        @overload
+        def wait(self, name: str, timeout: Seconds, returns: Any = Any) -> Any: ...
+        def wait(self, name: str, timeout: Seconds, returns: Any = Any) -> Any:
+            """See `Context.wait`."""
+
+        def wait_any(self, timeouts: Mapping[str, Seconds]) -> str:  # type: ignore[override]
+            """See `Context.wait_any`."""
+            ...
 else:
     SyncContext = Context

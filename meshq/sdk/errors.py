@@ -123,6 +123,33 @@ class Problem(Exception):
         return HttpResponse(self.status, headers, json.dumps(body, default=str, skipkeys=True).encode())
 
 
+class WaitProblem(Problem):
+    """The response with which a job waits for one of some values.
+
+    Args:
+        timeouts_ms: The timeout of each value's name.
+    """
+
+    def __init__(self, timeouts_ms: Mapping[str, int]) -> None:
+        super().__init__("waiting", f"the job is waiting for {', '.join(timeouts_ms)}", status=429)
+        self._header = ", ".join(f"{name}={timeout_ms}ms" for name, timeout_ms in timeouts_ms.items()).encode()
+
+    def as_response(self) -> HttpResponse:
+        """Return the response, with its `Meshq-Wait` header."""
+        response = super().as_response()
+        return response._replace(headers=[*response.headers, (b"Meshq-Wait", self._header)])
+
+
+class JobSuspended(BaseException):
+    """Ends a handler whose job waits.
+
+    Like `asyncio.CancelledError`, it is no `Exception`, so that error handling, retry loops and spans let it pass.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("the job is waiting, so its attempt has ended: start no step or call until it resumes")
+
+
 class CallError(Problem):
     """An outbound call or event publication failed.
 

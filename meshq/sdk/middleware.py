@@ -8,9 +8,11 @@ the work has succeeded.
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from anyio.to_thread import current_default_thread_limiter
 from starlette.responses import Response
+from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq.core.http.messages import HttpRequest
@@ -18,7 +20,7 @@ from meshq.sdk.asgi import ABANDONED_SCOPE_KEY, is_caused_by_disconnect, must_pr
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import describe_exception
 from meshq.sdk.context import Context
-from meshq.sdk.errors import Problem, build_handler_failure
+from meshq.sdk.errors import JobSuspended, Problem, WaitProblem, build_handler_failure
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.propagation import use_context
 
@@ -57,7 +59,9 @@ async def call_in_context(
     thread_allowance = _extra_thread() if is_from_mesh else nullcontext()
     try:
         with use_context(context), thread_allowance:
-            await app(scope, receive, send_response)
+            wait_response = await _run_until_wait(app, scope, receive, send_response)
+            if wait_response is not None and not responder.has_sent_response_part:
+                await wait_response(scope, receive, send_response)
             if responder.buffered_messages:  # background tasks and dependency cleanup have run since the first check
                 await _check_handler_outcome(context, responder.buffered_status)
     except BaseException as error:
@@ -76,6 +80,33 @@ async def call_in_context(
             context.progress_reporter.close()
         if context._output_writer is not None:
             context._output_writer.close(is_quiet=bool(context.is_abandoned()))
+
+
+def respond_to_waits(app: object) -> None:
+    """Make a Starlette application turn a wait into its response right outside the routes.
+
+    Its middleware, such as FastAPI's telemetry, would otherwise see an exception, and record a failure.
+    """
+    router = getattr(app, "router", None)
+    if isinstance(router, Router) and getattr(router.middleware_stack, "func", None) is not _respond_to_wait:
+        router.middleware_stack = partial(_respond_to_wait, router.middleware_stack)
+
+
+async def _respond_to_wait(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    if (response := await _run_until_wait(app, scope, receive, send)) is not None:
+        await response(scope, receive, send)
+
+
+async def _run_until_wait(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> Response | None:
+    """Call `app`. If a wait ends it, return the response that is still to be sent."""
+    problem = None
+    try:
+        await app(scope, receive, send)
+    except* JobSuspended:
+        problem = getattr(scope.get(CONTEXT_SCOPE_KEY), "raised_problem", None)
+        if problem is None:  # it comes from a task of another handler
+            raise
+    return None if problem is None else problem_response(problem)
 
 
 async def _check_handler_outcome(context: Context, status: int) -> None:
@@ -166,7 +197,7 @@ class _Responder:
     def _add_cause(self, message: Message) -> Message:
         """Add the `Meshq-Cause` header, if `message` starts an error response to an exception."""
         status = message.get("status", 0)
-        if status < 400 or not self._reports_cause:
+        if status < 400 or not self._reports_cause or isinstance(self._context.raised_problem, WaitProblem):
             return message
         # Frameworks send an error response from their `except` block, so its exception is still being handled.
         error = sys.exception()

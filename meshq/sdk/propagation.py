@@ -11,6 +11,9 @@ with that hash.
 A handler that resumes from a checkpoint skips calls, so its n-th call is no longer that of an earlier attempt. Once it has
 loaded a checkpoint, the hash therefore also covers that checkpoint. Only attempts that resume from the same one share keys.
 
+A handler also skips its saved steps. So within a step, the hash covers the step's name, and only a checkpoint that this
+step has loaded.
+
 `Meshq-Idempotency-Origin` names the handler's message, both on these calls and on the handler's response. The mesh keeps
 the calls' responses from being evicted until that response is a success.
 """
@@ -24,9 +27,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, wraps
 from types import CoroutineType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from meshq.core.http.messages import IDEMPOTENT_METHODS, Headers, HttpRequest
+
+if TYPE_CHECKING:
+    from meshq.sdk.step_coverage import StepCoverage
 
 _INHERITED_HEADERS = ("traceparent", "tracestate", "baggage", "meshq-attempt-id")
 _RENAMED_KEY = re.compile(r"([0-9a-f]{32}-[0-9]+)\+([0-9]{1,9})")
@@ -49,8 +55,8 @@ class NestedCalls:
         self._broadcast_instance_id = broadcast_instance_id
         self._identical_call_counts: Counter[str] = Counter()
         """How many calls this attempt has made, by the hash in their keys."""
-        self._checkpoint_etag: bytes | None = None
-        """Identifies the checkpoint that this attempt has resumed from; b"" if there was none, None until it is loaded."""
+        self._checkpoint_etags: dict[str, bytes] = {}
+        """Identifies the checkpoint that each step, or the code outside steps, has resumed from; b"" if there was none."""
         self._calls_to_await: list[CoroutineType[Any, Any, Any]] = []
         """Calls that the handler made, and may have forgotten to await."""
         self.origin_headers: Headers = []
@@ -101,7 +107,11 @@ class NestedCalls:
         from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
 
         digest = blake2s(self._message_identity, digest_size=16)
-        for part in (self._checkpoint_etag or b"", call_description.encode(), body or b""):
+        step = current_step.get()
+        parts = [self._checkpoint_etags.get(step, b""), call_description.encode(), body or b""]
+        if step:
+            parts.append(step.encode())
+        for part in parts:
             digest.update(len(part).to_bytes(8, "big") + part)
         call_hash = digest.hexdigest()
         self._identical_call_counts[call_hash] += 1
@@ -110,8 +120,13 @@ class NestedCalls:
 
     def on_checkpoint_loaded(self, etag: bytes) -> None:
         """Record where the handler resumes. A later load only returns what this attempt has saved itself."""
-        if self._checkpoint_etag is None:
-            self._checkpoint_etag = etag
+        self._checkpoint_etags.setdefault(current_step.get(), etag)
+
+    @property
+    def has_foreign_checkpoint(self) -> bool:
+        """Whether the current step's keys ignore a checkpoint that the handler has loaded elsewhere."""
+        step = current_step.get()
+        return bool(step and self._checkpoint_etags) and step not in self._checkpoint_etags
 
     def pin_response(self) -> Headers:
         """Return the header that keeps a call's stored response until the handler's message has succeeded."""
@@ -174,7 +189,7 @@ class NestedCalls:
         if unawaited_calls := self._find_unawaited_calls():
             for call in unawaited_calls:
                 call.close()
-            names = ", ".join(f"mesh.{call.cr_code.co_name}(...)" for call in unawaited_calls[:3])
+            names = ", ".join(f"{call.__qualname__.lower()}(...)" for call in unawaited_calls[:3])
             raise TypeError(f"the handler did not await {names}, so nothing was sent")
 
     def _find_unawaited_calls(self) -> list[CoroutineType[Any, Any, Any]]:
@@ -196,6 +211,10 @@ class HandlerContext(Protocol):
     def nested(self) -> NestedCalls:
         """The calls that the handler makes while it handles the message."""
 
+    @property
+    def step_coverage(self) -> StepCoverage | None:
+        """The calls that a wait would repeat. None unless the message is a job."""
+
 
 _current_context: ContextVar[HandlerContext | None] = ContextVar("meshq_context", default=None)
 current_step: ContextVar[str] = ContextVar("meshq_step", default="")
@@ -206,6 +225,11 @@ def get_current_context() -> HandlerContext | None:
     """Return the context of the running handler, or None outside a handler."""
     context = _current_context.get()
     return None if context is None or context.finished else context
+
+
+def get_inherited_context() -> HandlerContext | None:
+    """Return the context of the handler that has started the current task or thread, even if it has finished."""
+    return _current_context.get()
 
 
 @contextmanager

@@ -37,7 +37,7 @@ from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.asgi import AsgiRequestCycle, GeneratorCollector, build_scope, is_wsgi, lifespan
 from meshq.sdk.errors import CallError
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.middleware import call_in_context
+from meshq.sdk.middleware import call_in_context, respond_to_waits
 from meshq.sdk.route_options import encode_routes
 from meshq.sdk.subscriptions import Subscription, subscribe
 from meshq.sdk.transport.link import LinkConnection
@@ -110,6 +110,7 @@ class LinkServer:
 
     def __init__(self, app: ASGIApp, mesh: Mesh | None = None, *, has_port: bool = False) -> None:
         self._app = app
+        respond_to_waits(app)
         service = app if isinstance(app, MeshApplication) else None
         self._service = service
         """The application if it is a `Service`; None for any other ASGI application."""

@@ -45,7 +45,7 @@ from meshq.sdk.endpoints import (
 )
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
+from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response, respond_to_waits
 from meshq.sdk.operation import Operation, parse_operation
 from meshq.sdk.raw_bodies import RAW_BODY_SCOPE_KEY, find_form_problem
 from meshq.sdk.route_options import RouteRetry, parse_route_options, to_fastapi_options
@@ -117,6 +117,7 @@ class Service(FastAPI):
         options.setdefault("title", name)
         super().__init__(version=str(parse_version(version or "1.0.0")), **options)
         self.router.route_class = BinaryRoute
+        respond_to_waits(self)
         self.has_version = version is not None
         """Whether the `version` argument was passed to the constructor."""
         self.mesh = mesh if mesh is not None else Mesh()

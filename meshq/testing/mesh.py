@@ -141,7 +141,7 @@ class TestMesh:
             await self._app_stack.aclose()
 
     def _patch_context_clock(self) -> None:
-        """Make `Context.time_left` read the mesh's clock instead of the real one."""
+        """Make `Context.now` and `Context.time_left` read the mesh's clock instead of the real one."""
         context_module: Any = sdk_context
         self._sidecar_stack.callback(setattr, context_module, "time", context_module.time)
         context_module.time = types.SimpleNamespace(time=lambda: self.now)

@@ -172,6 +172,39 @@ def mine(customer: Customer, ctx: SyncContext) -> list[Order]:
     return ctx.mesh.call("orders", "/of/{customer}", params={"customer": customer}, returns=list[Order])
 
 
+async def charge(order: Order, cents: int) -> Receipt:
+    return Receipt(cents)
+
+
+@orders.post("/review")
+async def review(order: Order, ctx: Context) -> None:
+    assert_type(await ctx.step("charge", charge, order, 450, returns=Receipt), Receipt)
+    assert_type(await ctx.step("start", lambda: ctx.now, returns=datetime), datetime)
+    assert_type(await ctx.step("call", ctx.mesh.call, "bank", "POST /pay"), Any)
+    assert_type(await ctx.step("body", ctx.mesh.call, "bank", "POST /pay", order, returns=Receipt), Receipt)
+    assert_type(await ctx.step("typed", ctx.mesh.call, CREATE, order, returns=Receipt), Receipt)
+    assert_type(await ctx.step("child", ctx.mesh.send, "bank", "POST /check", returns=str), str)
+    assert_type(await ctx.step("event", ctx.mesh.publish, "orders.reviewed", order), Any)
+    assert_type(await ctx.wait("approval", "7d", returns=Order), Order | None)
+    assert_type(await ctx.wait("pause", MINUTE), Any)
+    assert_type(await ctx.wait_any({"approval": MINUTE, "reminder": 5}), str)
+    if job := await ctx.mesh.find_job("POST /review", order.id):
+        assert_type(await job.signal("approval", order), bool)
+        assert_type(await job.wake(), bool)
+        assert_type((await job.status()).waiting_for, tuple[str, ...])
+
+
+@orders.post("/blocking-review")
+def review_blocking(order: Order, ctx: SyncContext) -> None:
+    assert_type(ctx.step("call", ctx.mesh.call, "bank", "POST /pay", order, returns=Receipt), Receipt)
+    assert_type(ctx.step("length", len, order.id), Any)
+    assert_type(ctx.wait("approval", "7d", returns=Order), Order | None)
+    assert_type(ctx.wait_any({"approval": MINUTE}), str)
+    if job := ctx.mesh.find_job(CREATE, order.id):
+        assert_type(job, SyncJob[Any])
+        assert_type(job.signal("approval"), bool)
+
+
 @orders.on("payments.settled@2", mode="ordered", filter={"ce-subject": "a"})
 async def settled(event: SettledV2, ctx: Context) -> None:
     ctx.retry(after=2)

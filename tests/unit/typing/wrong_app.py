@@ -26,6 +26,22 @@ async def handler(ctx: Context) -> None:
         ctx.retry([1])  # wrong
 
 
+async def charge(cents: int) -> int:
+    return cents
+
+
+@orders.post("/review")
+async def review(ctx: Context) -> None:
+    await ctx.step("a", charge, "450")  # wrong
+    await ctx.step("b", charge)  # wrong
+    await ctx.step("c", charge(450))  # wrong
+    ctx.step("d", charge, 450)  # wrong
+    await ctx.wait("approval")  # wrong
+    print((await ctx.wait("approval", 5, returns=str)).upper())  # wrong
+    await ctx.wait_any(["approval"])  # wrong
+    await (await ctx.mesh.find_job("POST /review", "7")).signal("approval")  # wrong
+
+
 orders.on("a.b", mode="sometimes")  # wrong
 meshq.run("orders:app")  # wrong
 meshq.Servcie("orders")  # wrong
