@@ -12,6 +12,7 @@ from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.errors import AppError
 
 INVALID_RESPONSE_STATUS = 502
+_STATUSES_WITHOUT_CONTENT = (204, 205, 304)
 
 
 @dataclass(frozen=True)
@@ -73,7 +74,8 @@ def decode_response(
         AppError: The body does not match `returns` (code `invalid`, status 502).
     """
     content_type = (get_header(response.headers, b"content-type") or b"").decode("latin-1")
-    body = None if is_head or not (response.body or content_type) else response.body
+    has_no_content = is_head or response.status in _STATUSES_WITHOUT_CONTENT  # FastAPI gives these a content type too
+    body = None if has_no_content or not (response.body or content_type) else response.body
     try:
         if _is_reply(returns):
             headers = decode_headers(strip_mount_prefix(response.headers, host))

@@ -64,6 +64,17 @@ async def test_handler_exception_is_logged_and_its_details_are_hidden_from_calle
     assert f"the handler of POST /{how} failed" in caplog.messages
 
 
+async def test_call_returns_none_for_a_204_with_a_content_type() -> None:
+    orders = Service("orders")
+
+    @orders.delete("/", status_code=204)
+    async def delete() -> None: ...
+
+    async with TestMesh() as mesh:
+        await mesh.serve(orders)
+        assert await mesh.client("shop").call("orders", "DELETE /") is None
+
+
 async def test_fastapi_validation_error_reaches_caller_as_readable_message() -> None:
     orders = Service("orders")
 
