@@ -75,16 +75,31 @@ def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: P
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.slow
+def test_approval_example_passes_its_own_tests() -> None:
+    command = [sys.executable, "-B", "-m", "pytest", "-q", "-W", "error", "-p", "meshq.testing.pytest_plugin"]
+    done = subprocess.run(
+        [*command, "-p", "no:cacheprovider"],
+        cwd=ROOT / "examples" / "approval",
+        env={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": f"{ROOT}:{ROOT / 'sidecar'}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_outbox_page_shows_the_files_of_its_tested_example() -> None:
     files = [file for file in (ROOT / "examples" / "outbox").glob("*.*") if file.name not in ("README.md", "mesh.yaml")]
     shown = dict(extract_files(code_blocks(ROOT / "docs" / "events" / "transactional-outbox.md")))
     assert shown == {file.name: file.read_text() for file in files}
 
 
-def test_search_tutorial_quotes_its_tested_example() -> None:
-    files = [file for file in (ROOT / "examples" / "search").iterdir() if file.suffix in (".py", ".yaml")]
+@pytest.mark.parametrize(("example", "page"), [("search", "document-search.md"), ("approval", "approvals.md")])
+def test_job_guide_quotes_its_tested_example(example: str, page: str) -> None:
+    files = [file for file in (ROOT / "examples" / example).iterdir() if file.suffix in (".py", ".yaml")]
     source = " ".join(word for file in files for word in file.read_text().split())
-    for block in code_blocks(ROOT / "docs" / "jobs" / "document-search.md"):
+    for block in code_blocks(ROOT / "docs" / "jobs" / page):
         if block.language in ("python", "yaml"):
             assert " ".join(block.text.split()) in source
 
