@@ -51,6 +51,26 @@ app.delete("/batches/:id", async (request, response) => {
   response.sendStatus(202);
 });
 
+// The unique key lets the worker find the job by the article's ID.
+app.put("/articles/:id", async (request, response) => {
+  const sent = await sidecar.POST("/v1/call/{target}", {
+    params: {
+      path: { target: "worker@1/summaries/publish" },
+      header: { Prefer: "respond-async", "Meshq-Unique-Key": request.params.id },
+    },
+    body: request.body,
+  });
+  response.status(sent.response.status).json(sent.data ?? sent.error);
+});
+
+app.post("/articles/:id/approval", async (request, response) => {
+  const call = await sidecar.POST("/v1/call/{target}", {
+    params: { path: { target: `worker@1/summaries/${encodeURIComponent(request.params.id)}/approval` } },
+    body: request.body,
+  });
+  response.status(call.response.status).json(call.error);
+});
+
 app.post("/on/finished", (request, response) => {
   console.log(`finished a batch of ${request.body.texts} texts`);
   response.sendStatus(204);

@@ -1,4 +1,4 @@
-// Summarizes texts. A job is an ordinary request, so the client is needed only for progress reports and events.
+// Summarizes texts. A job is an ordinary request, so the client is needed only for progress, events and waits.
 import { setTimeout } from "node:timers/promises";
 import express from "express";
 import createClient from "openapi-fetch";
@@ -31,6 +31,38 @@ app.post("/texts/summarize", async (request, response) => {
   });
   if (error) throw new Error(error.detail); // Express responds with 500, so the job is retried
   response.json(summaries);
+});
+
+// A waiting job runs from the top each time that it resumes, so its values tell it what has already happened.
+app.post("/summaries/publish", async (request, response) => {
+  const id = request.get("Meshq-Message-Id")!;
+  const { data: values, error } = await sidecar.GET("/v1/jobs/{id}/values", { params: { path: { id } } });
+  if (error) throw new Error(error.detail);
+  if (!("summary" in values)) {
+    values.summary = await summarize(request.body.text, 3);
+    console.log(`please approve: ${values.summary}`);
+    const saved = await sidecar.PUT("/v1/jobs/{id}/values/{name}", {
+      params: { path: { id, name: "summary" } },
+      body: values.summary,
+    });
+    if (saved.error) throw new Error(saved.error.detail);
+  }
+  if (!("approval" in values)) return response.set("Meshq-Wait", "approval=7d").sendStatus(429);
+  response.json({ summary: values.summary, published: values.approval === true }); // null after the timeout
+});
+
+// Only the service that runs a job can signal it, so the approver calls this handler.
+app.post("/summaries/:key/approval", async (request, response) => {
+  const job = await sidecar.GET("/v1/jobs/unique", {
+    params: { query: { path: "/summaries/publish", key: request.params.key } },
+  });
+  if (job.error) return response.status(job.error.status).json(job.error);
+  const { error } = await sidecar.PUT("/v1/jobs/{id}/values/{name}", {
+    params: { path: { id: job.data.id, name: "approval" } },
+    body: request.body.approved === true,
+  });
+  if (error) return response.status(error.status).json(error);
+  response.sendStatus(204);
 });
 
 app.listen(Number(process.env.PORT), "127.0.0.1");

@@ -26,7 +26,7 @@ def build_with(command: str) -> Callable[[Path], None]:
 
 
 @pytest.mark.needs_program("npm")
-def test_typescript_example_sends_follows_lists_and_cancels_jobs(tmp_path: Path) -> None:
+def test_typescript_example_sends_follows_lists_cancels_and_signals_jobs(tmp_path: Path) -> None:
     with running_example("typescript", tmp_path / "examples", change=build_with("npm ci && npm run check")) as example:
         request = partial(http_request, example.app_urls["web"], Content_Type="application/json")
 
@@ -46,6 +46,12 @@ def test_typescript_example_sends_follows_lists_and_cancels_jobs(tmp_path: Path)
         example.dev.wait_for("abandoned a batch")
         listing = [{"id": long_id, "state": "cancelled"}, {"id": short_id, "state": "succeeded"}]
         wait_for(lambda: request("GET", "/batches").body == listing, 60, "the job history")
+
+        article_id = request("PUT", "/articles/a7", json.dumps({"text": "a b c d"})).body["id"]
+        wait_for(lambda: request("GET", f"/batches/{article_id}").body["state"] == "waiting", 60, "the wait")
+        assert request("POST", "/articles/a7/approval", json.dumps({"approved": True})).status == 204
+        assert request("GET", f"/batches/{article_id}/summaries").body == {"summary": "a b c", "published": True}
+        assert example.dev.output.count("please approve: a b c") == 1
 
 
 @pytest.mark.needs_program("go")
