@@ -37,6 +37,8 @@ class Send:
     saves_checkpoint: bool = False
     child: Send | None = None
     awaits_child: bool = True
+    waits: int = 0
+    """The timeout of its wait for `approval`, which follows its child."""
 
     async def __call__(self, story: Story) -> None:
         await story.submit(story.front, self)
@@ -107,13 +109,18 @@ class Story:
     async def _work(self, pod: Pod, job: Send, request: AppRequest) -> None:
         checkpoint_path = f"/v1/jobs/{request.id}/checkpoint"
         has_checkpoint = (await pod.api(f"GET {checkpoint_path}")).status == 200
-        self.note(f"{job.name} {'resumes' if has_checkpoint else 'starts'}")
+        values = (await pod.api(f"GET /v1/jobs/{request.id}/values")).json() if job.waits else {}
+        approval = f" with {values['approval'] or 'a timeout'}" if values else ""
+        self.note(f"{job.name} {'resumes' if has_checkpoint else 'starts'}{approval}")
         if job.saves_checkpoint:
             await pod.api(f"PUT {checkpoint_path}", json=1)
         if job.child:
             await self.submit(pod, job.child, parent_id=request.id)
         if job.child and job.awaits_child and job.child.name in self.ids:
             await pod.api(f"GET /v1/jobs/{self.ids[job.child.name]}/result", headers={"Prefer": "wait=3600"})
+        if job.waits and not values:
+            request.respond(429, headers={"Meshq-Wait": f"approval={job.waits}s"})
+            return
         await asyncio.sleep(job.seconds)
         statuses = self._statuses[job.name]
         request.respond(statuses.pop(0) if statuses else 200)
@@ -157,6 +164,18 @@ def cancel(name: str) -> Step:
         response = await story.front.api(f"DELETE /v1/jobs/{story.ids[name]}")
         if response.status >= 400:
             story.note(f"the cancellation is rejected with {response.status}")
+
+    return step
+
+
+def signal(name: str) -> Step:
+    """Approve a job at the latest release."""
+
+    async def step(story: Story) -> None:
+        *_, pod = story.workers.values()
+        response = await pod.api(f"PUT /v1/jobs/{story.ids[name]}/values/approval", json="a signal")
+        if response.status >= 400:
+            story.note(f"the signal is rejected with {response.status}")
 
     return step
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.harness import Harness
-from tests.support.job_steps import Send, Step, Story, cancel, command, deploy, limit, replay, split, stop, wait
+from tests.support.job_steps import Send, Step, Story, cancel, command, deploy, limit, replay, signal, split, stop, wait
 
 PAGE = Path(__file__).parents[5] / "docs/internals/job-features.md"
 
@@ -42,6 +42,7 @@ RULES = {
     "delay, replay": Rule(
         [Send("a", delay=10, statuses=(400,)), wait(20), replay("a")], ["10: a starts", "20: a starts"]
     ),
+    "delay, waits": Rule([Send("a", delay=20, waits=60), signal("a")], ["20: a starts with a signal"]),
     "deadline, idempotency key": Rule(
         [Send("a", delay=20, idempotency_key="k"), Send("a", delay=10, deadline=5, idempotency_key="k")],
         [],
@@ -67,6 +68,7 @@ RULES = {
     "deadline, rollout": Rule(
         [Send("a", seconds=10, deadline=5, statuses=(404,)), deploy("1.1.0")], ["0: a starts", "10: a starts"]
     ),
+    "deadline, waits": Rule([Send("a", deadline=5, waits=20)], ["0: a starts", "20: a starts with a timeout"]),
     "idempotency key, unique key": Rule(
         [Send("a", idempotency_key="k", unique_key="k")], ["0: a is rejected with 400"]
     ),
@@ -100,6 +102,15 @@ RULES = {
     "idempotency key, replay": Rule(
         [Send("a", idempotency_key="k", statuses=(400,)), Send("a", idempotency_key="k"), replay("a")],
         ["0: a starts", "0: a starts", "0: the command fails"],
+    ),
+    "idempotency key, waits": Rule(
+        [
+            Send("a", idempotency_key="k", waits=20, statuses=(400,)),
+            Send("a", idempotency_key="k", waits=20),
+            wait(40),
+            Send("a", idempotency_key="k", waits=20),
+        ],
+        ["0: a starts", "20: a starts with a timeout", "40: a starts", "60: a starts with a timeout"],
     ),
     "unique key, ordering key": Rule(
         [
@@ -154,6 +165,11 @@ RULES = {
         ],
         ["0: a starts", "0: b starts", "0: the command fails", "10: a starts"],
     ),
+    "unique key, waits": Rule(
+        [Send("a", unique_key="k", waits=20), Send("b", unique_key="k", waits=10), signal("a")],
+        ["0: a starts", "0: b starts", "0: the signal is rejected with 410", "10: b starts with a timeout"],
+        {"a": "cancelled"},
+    ),
     "ordering key, limits": Rule(
         [
             limit(rate="6/m"),
@@ -189,6 +205,11 @@ RULES = {
         ["0: a starts", "0: b starts"],
         {"c": "failed"},
     ),
+    "ordering key, waits": Rule(
+        [Send("a", ordering_key="k", waits=10), Send("b", ordering_key="k")],
+        ["0: a starts", "0: b starts"],
+        {"a": "failed"},
+    ),
     "limits, children": Rule(
         [limit(concurrency=1), Send("a", child=Send("b", seconds=10)), Send("c")],
         ["0: a starts", "0: b starts", "10: c starts"],
@@ -198,6 +219,10 @@ RULES = {
     ),
     "limits, rollout": Rule(
         [limit(rate="6/m"), Send("a", seconds=2, statuses=(404,)), deploy("1.1.0")], ["0: a starts", "10: a starts"]
+    ),
+    "limits, waits": Rule(
+        [limit(concurrency=1, rate="6/m"), Send("a", waits=60), Send("b"), wait(10), signal("a")],
+        ["0: a starts", "10: b starts", "20: a starts with a signal"],
     ),
     "children, checkpoints": Rule(
         [Send("a", statuses=(500,), saves_checkpoint=True, child=Send("b"))],
@@ -210,12 +235,24 @@ RULES = {
         [Send("a", statuses=(400,), child=Send("b", idempotency_key="k", statuses=(400,))), replay("a")],
         ["0: a starts", "0: b starts", "0: a starts", "0: b starts"],
     ),
+    "children, waits": Rule(
+        [
+            Send("a", waits=10, child=Send("b")),
+            Send("c", waits=60, child=Send("d", delay=20), awaits_child=False),
+            cancel("c"),
+        ],
+        ["0: a starts", "0: b starts", "0: c starts", "10: a starts with a timeout", "10: b starts"],
+        {"c": "cancelled", "d": "cancelled"},
+    ),
     "checkpoints, replay": Rule(
         [Send("a", statuses=(400, 400), saves_checkpoint=True), replay("a"), replay("a", "--fresh")],
         ["0: a starts", "0: a resumes", "0: a starts"],
     ),
     "checkpoints, rollout": Rule(
         [Send("a", seconds=26, saves_checkpoint=True), deploy("1.1.0"), stop("1.0.0")], ["0: a starts", "20: a resumes"]
+    ),
+    "checkpoints, waits": Rule(
+        [Send("a", waits=10, saves_checkpoint=True)], ["0: a starts", "10: a resumes with a timeout"]
     ),
     "callbacks, cancellation": Rule(
         [
@@ -239,13 +276,36 @@ RULES = {
         ],
         ["0: a starts", "0: a calls back as succeeded", "0: b starts", "0: b calls back as succeeded"],
     ),
+    "callbacks, waits": Rule(
+        [Send("a", waits=20, has_callback=True), command("jobs", "cancel", "a")],
+        ["0: a starts", "20: a calls back as cancelled"],
+        {"a": "cancelled"},
+    ),
     "cancellation, replay": Rule(
         [Send("a", statuses=(400,)), cancel("a"), replay("a")],
         ["0: a starts", "0: the cancellation is rejected with 409", "0: a starts"],
     ),
+    "cancellation, waits": Rule(
+        [Send("a", waits=20), cancel("a"), signal("a")],
+        ["0: a starts", "0: the signal is rejected with 410"],
+        {"a": "cancelled"},
+    ),
     "replay, rollout": Rule(
         [deploy("1.1.0"), Send("a", statuses=(404, 404, 404)), wait(10), replay("a")],
         ["0: a starts", "0: a starts", "10: a starts", "10: a starts"],
+    ),
+    "replay, waits": Rule(
+        [Send("a", waits=10, statuses=(400, 400)), wait(20), replay("a"), replay("a", "--fresh")],
+        [
+            "0: a starts",
+            "10: a starts with a timeout",
+            "20: a starts with a timeout",
+            "20: a starts",
+            "30: a starts with a timeout",
+        ],
+    ),
+    "rollout, waits": Rule(
+        [Send("a", waits=60), deploy("1.1.0"), stop("1.0.0"), signal("a")], ["0: a starts", "0: a starts with a signal"]
     ),
 }
 
