@@ -7,6 +7,7 @@ the mesh is idle and checks what happened. The first run in which the victim sur
 import asyncio
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -381,3 +382,111 @@ async def test_delivery_guarantees_hold_when_a_sidecar_is_killed_at_any_step(
             break
     assert await runner.has_used_fast_path() == scenario.fast_path
     assert crash_at > 1 or (scenario.undecodable and victim == "sender"), "the victim never took part"
+
+
+# --- a job that saves a step, waits and is signalled ------------------------------------------------------------------
+
+WAIT_SECONDS = 40
+"""Longer than the recovery from a crash, so that a lost wake shows."""
+MAX_RESUMPTION_SECONDS = 20
+
+
+class Approval:
+    """One job that pays, waits for `approval`, and returns both values. A pod that crashes is replaced."""
+
+    def __init__(self, harness: Harness, pods: dict[str, Pod]) -> None:
+        self._harness = harness
+        self._pods = pods
+        self.starts: list[float] = []
+        self.payment_count = 0
+        self.saved_payment: int | None = None
+        """The number of the payment whose step was acknowledged."""
+
+    async def start_missing(self) -> None:
+        if not self._is_running("signaller"):
+            self._pods["signaller"] = await self._harness.start_client(RECEIVER)
+        if not self._is_running("worker"):
+            self._pods["worker"] = self._harness.create(RECEIVER)
+        worker = self._pods["worker"]
+        worker.app.handler = lambda request: self._harness.spawn(self._handle(worker, request))
+        if not worker.running:
+            await worker.app.start()
+            await worker.start()
+
+    def _is_running(self, role: str) -> bool:
+        return role in self._pods and self._pods[role].running
+
+    async def signal(self, job_id: str) -> None:
+        """Repeat the request until it has a response. The job can end before that, if only the response was lost."""
+        for lost_count in count():
+            with suppress(ConnectionError):
+                response = await self._pods["signaller"].api(f"PUT /v1/jobs/{job_id}/values/approval", json="yes")
+                assert response.status in ((201, 204, 410) if lost_count else (201,))
+                return
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _handle(self, pod: Pod, request: AppRequest) -> None:
+        self.starts.append(self._harness.now)
+        path = f"/v1/jobs/{request.id}/values"
+        with suppress(ConnectionError):
+            values = (await pod.api(f"GET {path}")).json()
+            if "payment" not in values:
+                self.payment_count += 1
+                values["payment"] = self.payment_count
+                if (await pod.api(f"PUT {path}/payment", json=values["payment"])).status == 201:
+                    self.saved_payment = values["payment"]
+            if not self._harness.faults.survives(pod, "response of the application"):
+                return
+            if "approval" in values:
+                request.respond(200, json=values)
+            else:
+                request.respond(429, headers={"Meshq-Wait": f"approval={WAIT_SECONDS}s"})
+
+
+async def check_approval(harness: Harness, approval: Approval, sender: Pod, signal_delay: float) -> str:
+    """Run the job until its timer has arrived, and return its ID."""
+    job_id = await sender.send(RECEIVER)
+    await asyncio.sleep(signal_delay)
+    await approval.signal(job_id)
+    result = await sender.api(f"GET /v1/jobs/{job_id}/result", headers={"Prefer": f"wait={MAX_RESUMPTION_SECONDS}"})
+    assert result.status == 200, "an acknowledged signal ends the wait"
+    assert result.json() == {"payment": approval.payment_count, "approval": "yes"}
+    assert approval.saved_payment in (None, approval.payment_count), "a saved step is not repeated"
+    finished_at = harness.now
+    await asyncio.sleep(WAIT_SECONDS + 1)
+    assert max(approval.starts) <= finished_at, "no leftover message runs the job again"
+    return job_id
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("victim", "signal_delay"),
+    [("worker", 0.3), ("signaller", 0.3), pytest.param("worker", 18, marks=pytest.mark.long)],
+    ids=["worker", "signaller", "worker that is replaced before the signal"],
+)
+async def test_signal_resumes_a_job_with_its_step_when_a_sidecar_is_killed_at_any_step(
+    harness: Harness, victim: str, signal_delay: float
+) -> None:
+    sender = await harness.start_client(SENDER)
+    pods: dict[str, Pod] = {}
+
+    async def replace_victim() -> None:
+        await asyncio.sleep(POLL_SECONDS)
+        await approval.start_missing()
+
+    for crash_at in count(1):
+        approval = Approval(harness, pods)
+        await approval.start_missing()
+        await harness.sync()
+        with harness.faults.crash(pods[victim], at=crash_at, on_crash=lambda: harness.spawn(replace_victim())) as crash:
+            try:
+                job_id = await check_approval(harness, approval, sender, signal_delay)
+                assert approval.payment_count <= 1 + (victim == "worker" and bool(crash.exits))
+            except Exception as error:
+                error.add_note(f"killed before operation {crash_at} of {crash.operations}")
+                raise
+        if not crash.exits:
+            break
+        await asyncio.sleep(2 * POLL_SECONDS)
+    assert crash_at > 1, "the victim never took part"
+    assert (len(approval.starts), (await sender.job(job_id))["attempt"]) == (2, 1)
