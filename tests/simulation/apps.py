@@ -8,10 +8,11 @@ from meshq.core.http.grpc import Status
 from meshq.core.http.messages import get_header
 from meshq.interfaces import HttpExchange
 from meshq.runtime.tasks import run_with_timeout
+from tests.simulation import waits
 from tests.simulation.clients import submit
 from tests.simulation.cluster import Member
 from tests.simulation.history import NEVER, Attempt, Miss
-from tests.simulation.scenario import DEFERRAL_SECONDS
+from tests.simulation.scenario import DEFERRAL_SECONDS, LONG_BACKOFF_SECONDS
 from tests.support.harness import AppRequest, grpc
 from tests.support.harness.http import STREAM_HEAD
 
@@ -35,6 +36,12 @@ def install_client(member: Member) -> None:
     member.pod.app.handler = receive_callback
 
 
+def _build_headers(attempt: Attempt) -> dict[str, str]:
+    if attempt.awaited:
+        return {"Meshq-Wait": ", ".join(f"{name}={seconds}s" for name, seconds in attempt.awaited.items())}
+    return {"Retry-After": str(attempt.retry_after)} if attempt.retry_after else {}
+
+
 class Server:
     """The app of `work` and `orders`. It responds with the message's name, and stops work when its client disconnects."""
 
@@ -54,10 +61,9 @@ class Server:
             if attempt.message.stream_seconds:
                 await self._stream(request, attempt, is_broken=status != 200)
             else:
-                headers = {"Retry-After": str(DEFERRAL_SECONDS)} if status == 429 else {}
                 is_job = attempt.message.kind == "job"
                 body = self._cluster.scenario.get_result(name) if is_job else name.encode()
-                request.respond(status, body, headers=headers)
+                request.respond(status, body, headers=_build_headers(attempt))
 
         message = self._history.messages[name]
         replica = self._member.replica
@@ -107,7 +113,10 @@ class Server:
             await respond(attempt, status)
             attempt.status = status
             attempt.ended_at = history.now
-            history.log(f"{name} ends with {attempt.status} on {attempt.replica.name}")
+            history.log(f"{name} ends with {attempt.status} on {attempt.replica.name} {attempt.awaited or ''}".rstrip())
+            is_unfinished_job = attempt.message.kind == "job" and status != 200 and not attempt.message.is_sleeper
+            if is_unfinished_job and self._cluster.scenario.has("wakes"):
+                self._cluster.spawn(waits.wake_sometimes(self._cluster, attempt))
 
         def interrupt() -> None:
             if task.cancel():
@@ -128,6 +137,8 @@ class Server:
                 return APP_FAULTS[fault.name]
         if message.kind == "job" and self._cluster.scenario.has("checkpoints"):
             self._cluster.spawn(self._use_checkpoint(attempt))
+        if message.waits:
+            await waits.load_values(self._member, attempt)
         for child in message.children:
             while (await submit(self._cluster, self._member, child, parent_id=message_id)).status != 202:
                 await asyncio.sleep(CHILD_POLL_SECONDS)
@@ -138,8 +149,23 @@ class Server:
         async with self._processor:
             attempt.computing_at = self._history.now
             await asyncio.sleep(message.seconds)
-        step = sum(bool(earlier.status) and not earlier.fault for earlier in message.attempts)
-        return message.script[step] if step < len(message.script) else 200
+        return await self._choose_status(attempt)
+
+    async def _choose_status(self, attempt: Attempt) -> int:
+        message = attempt.message
+        position = sum(bool(each.status) and not (each.fault or each.awaited) for each in message.attempts)
+        status = message.script[position] if position < len(message.script) else 200
+        if message.waits:
+            await waits.save_step(self._member, attempt, number=0)
+            if status == 200 or not message.fails_before_waits:
+                attempt.awaited = await waits.run_steps(self._member, attempt)
+        if attempt.awaited:
+            return 429
+        if status >= 429 and message.has_long_backoff and not position:
+            attempt.retry_after = LONG_BACKOFF_SECONDS
+        elif status == 429:
+            attempt.retry_after = DEFERRAL_SECONDS
+        return status
 
     async def _use_checkpoint(self, attempt: Attempt) -> None:
         """Load the checkpoint, and save one that names this attempt. The work takes as long as without checkpoints."""

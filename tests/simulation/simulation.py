@@ -48,6 +48,7 @@ PROBABILITIES = {
     "late-duplicates": 0.7,
     "new-paths": 0.7,
     "routes": 0.5,
+    "waits": 0.4,
     "defaults": 0.5,
     "serial": 0.2,
     "minutes": 0.2,
