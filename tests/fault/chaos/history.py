@@ -4,7 +4,7 @@ It contains nothing from meshq's logs or metrics. Times are from `time.monotonic
 """
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
@@ -58,6 +58,10 @@ class Sender(NamedTuple):
     delay_seconds: int = 0
     cancels: bool = False
     """Whether it cancels each job as soon as that is accepted."""
+    wait_seconds: int = 0
+    """The timeout with which each job waits for `approval`."""
+    signal_after_seconds: float | None = None
+    """The time from a job's acceptance to its signal, whose value is the request's ID."""
 
     @property
     def is_ordered(self) -> bool:
@@ -81,6 +85,19 @@ class Cancellation(NamedTuple):
     """204 if the job is cancelled, 202 if it was running, 409 if it had finished, and 0 without a response."""
 
 
+class Signal(NamedTuple):
+    """A signal, which its client has repeated at one instance after another until it got a verdict."""
+
+    sent_at: float
+    ended_at: float
+    statuses: tuple[int, ...]
+    """0 stands for no response."""
+
+    @property
+    def is_acknowledged(self) -> bool:
+        return self.statuses[-1] in (201, 204)
+
+
 class Request(NamedTuple):
     """A call, or the submission of a job or of events, as its client saw it."""
 
@@ -95,6 +112,7 @@ class Request(NamedTuple):
     accepted_count: int = 0
     """The number of accepted jobs or events."""
     cancellation: Cancellation | None = None
+    signal: Signal | None = None
 
     @property
     def may_be_cancelled(self) -> bool:
@@ -110,6 +128,11 @@ class Attempt(NamedTuple):
     started_at: float
     ended_at: float = inf
     has_succeeded: bool = False
+    values: Mapping[str, str | None] | None = None
+    """The values that the handler has read."""
+    saved_payment: str = ""
+    """The result of its step, if the sidecar has acknowledged that."""
+    has_waited: bool = False
 
 
 @dataclass

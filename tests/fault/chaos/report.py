@@ -19,6 +19,9 @@ def report_violations(history: History) -> dict[str, int]:
         print(f"chaos: {sum(request.accepted_count for request in history.list_requests(kind))} {kind}s accepted")
     statuses = Counter(request.cancellation.status for request in history.requests if request.cancellation)
     print(f"chaos: cancellations by status: {dict(statuses)}")
+    statuses = Counter(status for request in history.requests if request.signal for status in request.signal.statuses)
+    wait_count = sum(attempt.has_waited for attempt in history.attempts)
+    print(f"chaos: {wait_count} waits; signals by status: {dict(statuses)}")
     outcomes = defaultdict[str, Counter[str]](Counter)
     for call in history.list_requests("call"):
         outcomes[call.sender.name][call.error or "succeeded"] += 1
@@ -48,7 +51,7 @@ def format_finding(finding: Finding) -> str:
         parts.append(f"{request.sender.name} {request.id}, sent {request.sent_at:.1f} to {request.ended_at:.1f}")
         parts += [request.error, request.detail]
     for attempt in finding.attempts:
-        outcome = "succeeded" if attempt.has_succeeded else "failed"
+        outcome = "waited" if attempt.has_waited else "succeeded" if attempt.has_succeeded else "failed"
         parts.append(f"{outcome} at {attempt.pod}, {attempt.started_at:.1f} to {attempt.ended_at:.1f}")
     return "; ".join(part for part in parts if part)
 

@@ -12,9 +12,12 @@ from tests.fault.chaos.checks import (
     check_losses,
     check_order,
     check_repeats,
+    check_resumptions,
+    check_signals,
+    check_values,
     check_waits,
 )
-from tests.fault.chaos.history import Attempt, Cancellation, Fault, History, Level, Request, Sender
+from tests.fault.chaos.history import Attempt, Cancellation, Fault, History, Level, Request, Sender, Signal
 
 CALLER = Sender(name="call", kind="call", pod="shop-1", service="orders", path="/", interval=1)
 CALL = Request(id="a", sender=CALLER, sent_at=100, ended_at=101, error="bad-gateway")
@@ -144,6 +147,51 @@ def test_full_redis_may_forget_only_a_job_that_is_cancelled_meanwhile(
     job = JOB._replace(cancellation=Cancellation(sent_at=100, ended_at=101, status=status))
     fault = make_fault("redis-full", since=full_since, level="worse")
     assert list_verdicts(check_final_states(History([fault], [job], [], {job.message_id: state}))) == [verdict]
+
+
+SIGNALLED = JOB._replace(sender=JOB.sender._replace(wait_seconds=90), signal=Signal(110, 111, statuses=(0, 204)))
+WAIT = SUCCESS._replace(ended_at=101, has_succeeded=False, values={}, saved_payment="p", has_waited=True)
+RESUMPTION = SUCCESS._replace(started_at=112, ended_at=113, values={"payment": "p", "approval": JOB.id})
+
+
+@pytest.mark.parametrize("values", [{"payment": "p"}, {"payment": "p", "approval": None}, {"approval": JOB.id}])
+@pytest.mark.parametrize(
+    ("fault", "verdict"),
+    [
+        (make_fault("redis-kill", since=105), "violation"),
+        (make_fault("redis-flush", since=111, level="worse"), "excused"),
+        (make_fault("redis-flush", since=0, level="worse"), "violation"),
+    ],
+)
+def test_step_or_signal_may_be_missing_only_if_redis_has_lost_its_data(
+    values: dict[str, str | None], fault: Fault, verdict: str
+) -> None:
+    history = History([fault], [SIGNALLED], [WAIT, RESUMPTION._replace(values=values)])
+    assert list_verdicts(check_values(history)) == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("started_at", "values", "problems"),
+    [
+        (112, RESUMPTION.values, []),
+        (105, {"payment": "p"}, ["job resumed early"]),
+        (112, {"payment": "p", "approval": None}, ["wait timed out early"]),
+        (191, RESUMPTION.values, ["job waited"]),
+    ],
+)
+def test_waiting_job_resumes_soon_after_its_signal_and_not_before(
+    started_at: float, values: dict[str, str | None], problems: list[str]
+) -> None:
+    resumption = RESUMPTION._replace(started_at=started_at, ended_at=started_at + 1, values=values)
+    history = History([], [SIGNALLED], [WAIT, resumption])
+    assert [each.problem for each in (*check_resumptions(history), *check_waits(history))] == problems
+
+
+@pytest.mark.parametrize(("level", "verdict"), [("one fault", "violation"), ("worse", "excused")])
+def test_signal_for_a_waiting_job_may_fail_only_under_worse_faults(level: Level, verdict: str) -> None:
+    job = SIGNALLED._replace(signal=Signal(110, 111, statuses=(503, 404)))
+    history = History([make_fault("redis-kill", since=100, level=level)], [job], [WAIT])
+    assert list_verdicts(check_signals(history)) == [verdict]
 
 
 def test_no_fault_excuses_a_loss() -> None:

@@ -1,19 +1,21 @@
 """The services and the load of the chaos test.
 
-- `orders` receives calls, events, and plain, ordered, limited, child and cancelled jobs. It has a traffic split: the
-  stable release has two healthy instances and one that always returns 500, and the canary has one instance.
+- `orders` receives calls, events, and plain, ordered, limited, child, waiting and cancelled jobs. It has a traffic
+  split: the stable release has two healthy instances and one that always returns 500, and the canary has one instance.
 - `reports` runs jobs of 45 s.
 - `shared`, `fast` and `peers` receive the same calls, through the shared queue, the fast path and peer connections.
 """
 
 import http.client
 import json
+import random
 import threading
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import cycle
 
 from redis import Redis
 
@@ -24,8 +26,8 @@ from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, Subset
 from meshq.registry.redis.store.job_prelude import RESULT_SUFFIX
 from meshq.registry.redis.store.jobs import decode_job_record
-from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender
-from tests.fault.support.deployment import Deployment
+from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender, Signal
+from tests.fault.support.deployment import Deployment, wait_seconds
 from tests.support.processes.pods import SidecarProcess, http_request
 from tests.support.registries import put_policies
 from tests.support.servers.processes import LOOPBACK
@@ -40,6 +42,9 @@ CLIENT_TIMEOUT_SECONDS = 60
 """Longer than any call's deadline."""
 CANCELLED_JOB_DELAY_SECONDS = 15
 """Longer than a failover, so that a job runs if the failover loses its cancellation."""
+SIGNAL_TIMEOUT_SECONDS = 90
+"""Longer than one fault may delay a signal and then its job, so that a lost wake shows."""
+SIGNAL_RETRY_SECONDS = 45
 CALL_SERVICES = ("shared", "fast", "peers")
 STABLE = Subset(Version(1, 0, 0), labels=(), weight=90)
 CANARY = Subset(Version(1, 0, 1), labels=(), weight=10)
@@ -106,6 +111,10 @@ class Workload:
             request = _send_request(sender, sidecar)
             if sender.cancels and request.accepted_count:
                 request = request._replace(cancellation=_cancel_job(request.message_id, sidecar))
+            if sender.signal_after_seconds is not None and request.accepted_count:
+                wait_seconds(sender.signal_after_seconds)
+                instances = [self.sidecars[name] for name in self.apps if name.startswith(f"{sender.service}-")]
+                request = request._replace(signal=_signal_job(request, instances))
             self.requests.append(request)
 
         def run(sender: Sender) -> None:
@@ -137,6 +146,7 @@ class Workload:
                 started_at=run.started_at,
                 ended_at=run.ended_at,
                 has_succeeded=run.has_succeeded,
+                **run.steps,
             )
             for run in sorted(runs, key=lambda run: run.started_at)
         ]
@@ -192,6 +202,13 @@ def _list_senders(sidecar_ports: Mapping[int, int]) -> Sequence[Sender]:
     parent = job._replace(path=orders + PARENT_LIMIT.path, interval=2, concurrency=PARENT_LIMIT.concurrency)
     key_headers = (*call.headers, ("Idempotency-Key", "{id}"))
     cancelled = job._replace(name="cancelled job", interval=1, cancels=True)
+    addresses = {app: f"{LOOPBACK}:{sidecar}" for app, sidecar in sidecar_ports.items()}
+    signalled = job._replace(
+        path=f"{orders}/approval/{SIGNAL_TIMEOUT_SECONDS}s",
+        interval=1,
+        body=json.dumps(addresses).encode(),
+        wait_seconds=SIGNAL_TIMEOUT_SECONDS,
+    )
     senders = [
         job,
         job._replace(name="versioned job", path=f"{orders}@1/work"),
@@ -203,6 +220,9 @@ def _list_senders(sidecar_ports: Mapping[int, int]) -> Sequence[Sender]:
         parent._replace(name="parent job", body=json.dumps(child_urls).encode()),
         cancelled,
         cancelled._replace(name="cancelled delayed job", interval=0.5, delay_seconds=CANCELLED_JOB_DELAY_SECONDS),
+        signalled._replace(name="signalled job", signal_after_seconds=4),
+        signalled._replace(name="job with an early signal", interval=2, signal_after_seconds=0),
+        signalled._replace(name="job without a signal", path=f"{orders}/approval/10s", interval=2, wait_seconds=10),
         event,
         event._replace(
             name="ordered event", path="/v1/publish/payments.booked", interval=0.5, headers=(("Meshq-Key", "account"),)
@@ -251,6 +271,24 @@ def _send_request(sender: Sender, sidecar: SidecarProcess) -> Request:
     if "Meshq-Message-Id" in response.headers:
         return request._replace(message_id=response.headers["Meshq-Message-Id"], accepted_count=1)
     return request._replace(accepted_count=len(json.loads(sender.body)))
+
+
+def _signal_job(job: Request, instances: Sequence[SidecarProcess]) -> Signal:
+    sent_at = time.monotonic()
+    path = f"/v1/jobs/{job.message_id}/values/approval"
+    statuses = []
+    for sidecar in cycle(random.sample(instances, len(instances))):
+        try:
+            response = http_request(
+                sidecar.port, path, "PUT", {"Meshq-Api": "1"}, json.dumps(job.id).encode(), timeout=10
+            )
+            statuses.append(response.status)
+        except OSError, http.client.HTTPException:
+            statuses.append(0)
+        if statuses[-1] not in (0, 503) or time.monotonic() > sent_at + SIGNAL_RETRY_SECONDS:
+            break
+        wait_seconds(0.5)
+    return Signal(sent_at, time.monotonic(), tuple(statuses))
 
 
 def _cancel_job(job_id: str, sidecar: SidecarProcess) -> Cancellation:

@@ -8,6 +8,8 @@ also written to JOURNAL.runs. The path selects the behaviour:
     /sleep/<seconds>   work for that long, then continue as for any other path
     /parent            send a child job to the URL that the JSON body gives for this app's port, and respond with 500
                        unless it succeeds soon
+    /approval/<time>   save the step `payment`, and wait that long for `approval`. The JSON body gives the address of each
+                       app port's sidecar
     /status/<number>   respond with that status
     /bytes/<number>    respond with that many bytes
     /garbage           send invalid HTTP
@@ -28,6 +30,7 @@ import os
 import sys
 import threading
 import time
+import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
@@ -40,6 +43,7 @@ CHILD_PREFIX = "child of "
 """A child job's X-Id is its parent's, with this prefix."""
 MAX_PARENT_SECONDS = 3.5
 """Waiting stops a parent's timeout, so a test could not tell whether a longer run has timed out."""
+VALUES_TIMEOUT_SECONDS = 2
 
 
 def make_block(call_id: str, index: int) -> bytes:
@@ -160,9 +164,16 @@ class Handler(BaseHTTPRequestHandler):
         if action == "parent" and not self.run_child(body, deadline=started_at + MAX_PARENT_SECONDS):
             action = "status"
             name = "500"
+        steps: dict[str, object] = {}
+        wait_header = f"approval={name}"
+        if action == "approval":
+            action = "status"
+            name = str(self.run_steps(body, steps))
         has_succeeded = name.startswith("2") if action == "status" else action not in ("garbage", "half")
-        self.record_run(started_at, time.monotonic(), has_succeeded)
+        self.record_run(started_at, time.monotonic(), has_succeeded, steps)
         match action:
+            case "status" if steps.get("has_waited"):
+                self.send_reply(429, b"", ("Meshq-Wait", wait_header))
             case "status":
                 self.send_reply(int(name), b"as asked")
             case "bytes":
@@ -193,10 +204,34 @@ class Handler(BaseHTTPRequestHandler):
         except OSError, HTTPException:
             return False
 
+    def run_steps(self, body: bytes, steps: dict[str, object]) -> int:
+        """Return the response's status, and add what this attempt has read and done to `steps`."""
+        address = json.loads(body)[str(self.server.server_port)]
+        path = f"/v1/jobs/{self.headers['Meshq-Message-Id']}/values"
+        try:
+            with closing(HTTPConnection(address, timeout=VALUES_TIMEOUT_SECONDS)) as sidecar:
+                sidecar.request("GET", path, headers={"Meshq-Api": "1"})
+                if (response := sidecar.getresponse()).status != 200:
+                    return 500
+                values = json.load(response)
+                steps["values"] = values
+                if "payment" not in values:
+                    payment = uuid.uuid4().hex
+                    sidecar.request("PUT", f"{path}/payment", json.dumps(payment), {"Meshq-Api": "1"})
+                    if sidecar.getresponse().status != 201:
+                        return 500
+                    steps["saved_payment"] = payment
+        except OSError, HTTPException:
+            return 500
+        steps["has_waited"] = "approval" not in values
+        return 200 if "approval" in values else 429
+
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = dispatch
 
-    def send_reply(self, status: int, body: bytes) -> None:
+    def send_reply(self, status: int, body: bytes, *headers: tuple[str, str]) -> None:
         self.send_response(status)
+        for name, value in headers:
+            self.send_header(name, value)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("App-Pid", str(os.getpid()))
         self.end_headers()

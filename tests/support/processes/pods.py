@@ -256,6 +256,8 @@ class Run(NamedTuple):
     started_at: float
     ended_at: float = float("inf")
     has_succeeded: bool = False
+    steps: Mapping[str, Any] = {}
+    """What a job for /approval has read and done."""
 
 
 class AppProcess:
