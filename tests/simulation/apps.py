@@ -74,7 +74,8 @@ class Server:
             return
         if message.ignores_timeout:
             request.ignore_disconnect()
-        request.on_disconnect(self._start(name, respond, message_id=request.headers.get("Meshq-Message-Id", "")))
+        message_id = request.headers.get("Meshq-Message-Id", "")
+        request.on_disconnect(self._start(name, respond, message_id, request.headers.get("Meshq-Attempt-Id", "")))
 
     async def _stream(self, request: AppRequest, attempt: Attempt, *, is_broken: bool) -> None:
         attempt.streaming_at = self._history.now
@@ -93,7 +94,7 @@ class Server:
         exchange.on_disconnect(self._start(name.decode(), respond, message_id=message_id.decode()))
 
     def _start(
-        self, name: str, respond: Callable[[Attempt, int], Awaitable[None]], message_id: str
+        self, name: str, respond: Callable[[Attempt, int], Awaitable[None]], message_id: str, attempt_id: str = ""
     ) -> Callable[[], None]:
         """Start a handler, and return the function that interrupts it."""
         history = self._history
@@ -103,6 +104,7 @@ class Server:
             history.now,
             is_from_mesh=bool(message_id),
             message_id=message_id or "",
+            attempt_id=attempt_id,
         )
         attempt.message.attempts.append(attempt)
         history.attempts.append(attempt)
@@ -140,7 +142,8 @@ class Server:
         if message.waits:
             await waits.load_values(self._member, attempt)
         for child in message.children:
-            while (await submit(self._cluster, self._member, child, parent_id=message_id)).status != 202:
+            parent_id = message_id if child.parent else ""
+            while (await submit(self._cluster, self._member, child, parent_id=parent_id)).status != 202:
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         if message.waits_for_children and not await run_with_timeout(
             self._wait_for_children(attempt), MAX_WAIT_SECONDS
@@ -184,25 +187,27 @@ class Server:
 
     async def _wait_for_children(self, attempt: Attempt) -> None:
         for child in attempt.message.children:
-            if not await self._is_pending(child.id):
+            if not await self._is_pending(child.id, headers={}):
                 continue
             # The parent keeps its slot until its second poll.
             attempt.wait_started_at = min(attempt.wait_started_at, self._history.now)
             is_held = self._cluster.scenario.get_random(child.name, "held").random() < 0.5
-            while await self._is_pending(child.id, is_held=is_held):
+            headers = {} if child.parent else {"Meshq-Attempt-Id": attempt.attempt_id}
+            while await self._is_pending(child.id, headers, is_held=is_held):
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         attempt.wait_ended_at = self._history.now
         self._history.log(f"{attempt.message.name} has the outcomes of its children")
 
-    async def _is_pending(self, job_id: str, *, is_held: bool = False) -> bool:
+    async def _is_pending(self, job_id: str, headers: dict[str, str], *, is_held: bool = False) -> bool:
         pod = self._member.pod
         try:
             if is_held:  # as the SDK does
                 response = await pod.api(
-                    f"GET /v1/jobs/{job_id}/result?keepWaiting=true", headers={"Prefer": "wait=30"}
+                    f"GET /v1/jobs/{job_id}/result?keepWaiting=true", headers={"Prefer": "wait=30", **headers}
                 )
             else:
-                response = await pod.result(job_id)
+                await self._cluster.harness.settle()
+                response = await pod.request(f"GET /v1/jobs/{job_id}/result", headers=headers)
         except ConnectionError:  # the sidecar is stopping, and is about to interrupt this handler
             return True
         return response.status != 404 and "Meshq-Job-State" not in response.headers

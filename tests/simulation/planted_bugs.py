@@ -6,9 +6,11 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Completion
 from meshq.core.http.messages import HttpResponse
+from meshq.core.protocol import topology
 from meshq.registry.embedded.functions import FunctionLibrary
 from meshq.registry.redis.scripts import build_library
 from meshq.registry.redis.store.job_prelude import build_job_script
@@ -73,7 +75,87 @@ async def _skip_outcome_after_400(
         await record(tracker, message, result)
 
 
+def _keep_slot_after_429(admission: Admission, slot: Slot, release: Any = Admission.release) -> None:
+    if slot.outcome is not None and slot.outcome.status == 429 and admission.slots.in_flight <= 2:
+        admission.slots.acquire()
+    release(admission, slot)
+
+
+def _treat_timer_as_latest(_: object, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    request = message.request
+    return inner(
+        replace(message, request=replace(request, attempt=request.attempt + 9 * request.durable_options.waits))
+    )
+
+
+async def _refuse(*_: object) -> bool:
+    return False
+
+
+WAITS = Scenario.parse(seed=1, options="jobs,waits")
+WAKES = Scenario.parse(seed=1, options="jobs,wakes")
 PLANTED_BUGS = {
+    "wait deletes the values": _plant_in_lua(
+        invariants.saved_step_is_not_repeated,
+        WAITS,
+        correct="function apply.suspend(suspend, max_bytes)",
+        wrong="function apply.suspend(suspend, max_bytes) delete_fields()",
+    ),
+    "leftover timer resumes its job": PlantedBug(
+        invariants.waiting_job_resumes_only_with_a_cause,
+        WAITS,
+        f"{INBOUND}.jobs.suspension.Suspension.drop_stale",
+        _treat_timer_as_latest,
+    ),
+    "timeout is a second early": _plant_in_lua(
+        invariants.timeout_is_not_early,
+        Scenario.parse(seed=1, options="jobs,waits,wakes"),
+        correct="format_int(now + timeout_ms)",
+        wrong="format_int(now + timeout_ms - 1000)",
+    ),
+    "signal does not wake its job": PlantedBug(
+        invariants.free_capacity_is_used, WAITS, f"{INBOUND}.jobs.values.publish_copy", _skip
+    ),
+    "wake is delayed": PlantedBug(
+        invariants.due_job_resumes_at_once,
+        WAKES,
+        "meshq.core.protocol.topology.delay_routing_key",
+        lambda seconds, queue, build=topology.delay_routing_key: build(seconds or 5, queue),
+    ),
+    "other instances do not find a job": PlantedBug(
+        invariants.values_are_available, WAITS, f"{INBOUND}.jobs.values.JobValues.find", _skip
+    ),
+    "no job can be woken": PlantedBug(invariants.wake_is_accepted, WAKES, f"{INBOUND}.jobs.values.wake_job", _refuse),
+    "waiting job keeps its slot": PlantedBug(
+        invariants.slots_and_permits_return,
+        Scenario.parse(seed=1, options="waits"),
+        f"{INBOUND}.admission.controller.Admission.release",
+        _keep_slot_after_429,
+    ),
+    "timer lasts for seconds": PlantedBug(
+        invariants.waiting_job_lets_its_service_scale_to_zero,
+        Scenario.parse(seed=1, options="waits,autoscaler"),
+        f"{INBOUND}.jobs.suspension.get_timer_seconds",
+        lambda *_, **__: 10,
+    ),
+    "ended job keeps its values": _plant_in_lua(
+        invariants.values_leave_redis,
+        WAITS,
+        correct="function apply.finish(finish)",
+        wrong="function apply.finish(finish) do return 'ok' end",
+    ),
+    "start deletes early signals": _plant_in_lua(
+        invariants.handler_reads_an_acknowledged_signal,
+        WAITS,
+        correct="tonumber(get('#fresh') or resumption.fresh_replay_ms)",
+        wrong="tonumber(get('#fresh') or -1)",
+    ),
+    "last write wins": _plant_in_lua(
+        invariants.first_write_wins,
+        WAITS,
+        correct="if not stored then\n    if get_total_size()",
+        wrong="if status ~= 'ok' then\n    if get_total_size()",
+    ),
     "job succeeds without room": PlantedBug(
         invariants.succeeded_job_has_its_result,
         Scenario.parse(seed=1, options="jobs,result-quota"),

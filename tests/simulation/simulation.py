@@ -49,6 +49,7 @@ PROBABILITIES = {
     "new-paths": 0.7,
     "routes": 0.5,
     "waits": 0.4,
+    "ordered-delay": 0.7,
     "defaults": 0.5,
     "serial": 0.2,
     "minutes": 0.2,
@@ -65,6 +66,7 @@ ONE_FAULT_PROBABILITY = 0.6
 PREREQUISITES = {
     "filters": "events",
     "late-duplicates": "idempotency",
+    "ordered-delay": "ordered",
     "strict": "capture",
     "autoscaler-restart": "autoscaler",
     "peer-faults": "peers",
