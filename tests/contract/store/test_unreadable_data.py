@@ -31,7 +31,7 @@ UNREADABLE_RECORDS = {
     "short array": msgpack.packb(["", "queued"]),
     "map": msgpack.packb({"state": "cancelled"}),
     "other type": msgpack.packb([*FIELDS[:20], 7, *FIELDS[21:]]),
-    "new state": msgpack.packb([FIELDS[0], "waiting", *FIELDS[2:]]),
+    "new state": msgpack.packb([FIELDS[0], "suspended", *FIELDS[2:]]),
     "invalid text": msgpack.packb([*FIELDS[:9], "/path", *FIELDS[10:]]).replace(b"/path", b"/\xed\xa0\x80h"),
     "fraction": msgpack.packb([*FIELDS[:5], 1.5, *FIELDS[6:]]),
     "truncated": msgpack.packb(FIELDS)[:-9],
