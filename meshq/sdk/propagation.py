@@ -53,8 +53,8 @@ class NestedCalls:
         self._request = request
         self._headers = headers
         self._broadcast_instance_id = broadcast_instance_id
-        self._identical_call_counts: Counter[str] = Counter()
-        """How many calls this attempt has made, by the hash in their keys."""
+        self._identical_call_counts: dict[str, Counter[str]] = {}
+        """How many calls each step, or the code outside steps, has made, by the hash in their keys."""
         self._checkpoint_etags: dict[str, bytes] = {}
         """Identifies the checkpoint that each step, or the code outside steps, has resumed from; b"" if there was none."""
         self._calls_to_await: list[CoroutineType[Any, Any, Any]] = []
@@ -114,9 +114,15 @@ class NestedCalls:
         for part in parts:
             digest.update(len(part).to_bytes(8, "big") + part)
         call_hash = digest.hexdigest()
-        self._identical_call_counts[call_hash] += 1
-        key = f"{call_hash}-{self._identical_call_counts[call_hash]}"
+        counts = self._identical_call_counts.setdefault(step, Counter())
+        counts[call_hash] += 1
+        key = f"{call_hash}-{counts[call_hash]}"
         return self._renamed_keys.get(key, key)
+
+    def restart_step(self, name: str) -> None:
+        """Give a failed step's next try the keys that it would have in another attempt."""
+        self._identical_call_counts.pop(name, None)
+        self._checkpoint_etags.pop(name, None)
 
     def on_checkpoint_loaded(self, etag: bytes) -> None:
         """Record where the handler resumes. A later load only returns what this attempt has saved itself."""

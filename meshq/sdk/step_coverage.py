@@ -38,6 +38,10 @@ class StepCoverage:
         if is_saved:
             self._saved_steps.add(name)
 
+    def list_ended_steps_within(self, name: str) -> set[str]:
+        """Return the steps that have started directly within a step, and are no longer running."""
+        return {step for step, parent in self._parents.items() if parent == name} - self.running_steps
+
     def get_enclosing_steps(self) -> tuple[str, ...]:
         """Return the step that the calling code belongs to.
 

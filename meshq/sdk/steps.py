@@ -154,7 +154,8 @@ class Steps:
         if name in self._step_names and name not in self._failures:
             self._fail(f"the handler has already run the step {name!r}: in a loop, add a number or an ID to the name")
         self._step_names.add(name)
-        self._failures.pop(name, None)
+        if self._failures.pop(name, None) is not None:
+            self._restart_step(name)
         self._coverage.start_step(name)
         self._add_activity(1)
         try:
@@ -165,6 +166,11 @@ class Steps:
         if text is not None:
             await self._end_step(name, error=None)
         return text
+
+    def _restart_step(self, name: str) -> None:
+        """Let a failed step run again as it would in another attempt."""
+        self._step_names -= self._coverage.list_ended_steps_within(name)
+        self._context.nested.restart_step(name)
 
     async def _save_step(self, name: str, result: Any) -> bytes:
         try:

@@ -177,6 +177,40 @@ async def test_failed_step_is_covered_by_its_second_try_or_by_an_enclosing_step(
     assert handled == ["pay"] * 2
 
 
+async def test_second_try_of_a_step_repeats_neither_its_calls_nor_its_saved_steps() -> None:
+    async def order(ctx: Context) -> Any:
+        async def charge(is_failing: bool) -> list[int]:
+            receipts = [await ctx.step("deposit", pay, ctx), await pay(ctx), await pay(ctx)]
+            if is_failing:
+                raise OSError
+            return receipts
+
+        with suppress(OSError):
+            await ctx.step("charge", charge, True)
+        return await ctx.step("charge", charge, False)
+
+    async with TestMesh() as mesh:
+        job, handled = await start(mesh, order)
+        assert (await job.result(), len(handled)) == ([1, 2, 3], 3)
+
+
+async def test_second_try_of_a_step_has_new_keys_after_its_checkpoint() -> None:
+    async def order(ctx: Context) -> None:
+        async def charge() -> None:
+            is_resumed = await ctx.load_checkpoint()
+            await pay(ctx)
+            if not is_resumed:
+                await ctx.save_checkpoint(True)
+                raise OSError
+
+        with suppress(OSError):
+            await ctx.step("charge", charge)
+        await ctx.step("charge", charge)
+
+    async with TestMesh() as mesh:
+        assert (await start(mesh, order))[1] == ["pay", "pay"]
+
+
 async def test_failure_of_a_step_beside_a_wait_is_retried_without_repeating_its_call() -> None:
     async def order(ctx: Context) -> None:
         await asyncio.gather(ctx.wait("approval", 60), ctx.step("pay", pay_and_fail if ctx.attempt == 1 else pay, ctx))
