@@ -20,6 +20,8 @@ from meshq.core.protocol.message import Request
 MAX_VALUES_BYTES = 128 * 1024
 """The size of a job's fields. They must fit in the header of a wire record, beside its HTTP headers."""
 TOO_LARGE_DETAIL = "a job's values can have 128 KiB in total: store large data elsewhere, and save a reference to it"
+MAX_WAIT_SECONDS = 366 * 24 * 3600
+"""The longest timeout that `parse_wait` accepts."""
 MAX_TIMER_SECONDS = 24 * 3600
 """It bounds how long a timer outlasts its job, and how long a job is unreachable after Redis has lost its data."""
 MIN_POLL_SECONDS = 5

@@ -390,6 +390,26 @@ async def test_result_and_callback_reach_an_instance_with_another_broker_passwor
     assert (await successor.app.next_request()).target == "/done?x=1"
 
 
+async def test_callback_arrives_a_year_after_a_password_rotation(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders, checkout = await start(harness)
+    await checkout.send("orders", headers=CALLBACK)
+    (await orders.app.next_request()).respond(429, headers={"Meshq-Wait": "approval=10s"})
+    await asyncio.sleep(1)
+    await asyncio.gather(orders.terminate(), checkout.terminate())
+    harness.clock.synchronize(harness.now_ms + 366 * 24 * 3600 * 1000)
+    rotated = harness.connect_broker("checkout")
+    rotated.secret = b"of the new password"
+    with monkeypatch.context() as patch:
+        patch.setattr(harness, "connect_broker", lambda _: rotated)
+        successor = await harness.start("checkout")
+
+    (await (await harness.start("orders")).app.next_request()).respond(201)
+
+    assert (await successor.app.next_request()).target == "/done?x=1"
+
+
 async def test_result_waits_for_a_sibling_to_restore_its_signing_key(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
