@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.jobs.record import JobQuery
 from meshq.core.jobs.values import MAX_VALUES_BYTES
 from meshq.core.protocol.message import CarriedValues, Request
 from meshq.core.protocol.message_codec import decode, encode
@@ -255,6 +256,24 @@ async def test_timer_restores_a_job_that_redis_has_lost(harness: Harness) -> Non
     assert (job["id"], job["labels"], job["attempt"]) == (job_id, {"tenant": "acme"}, 1)
     await front.send("reviews", "POST /review", headers=headers | {"Meshq-Delay": "1h"})
     assert (await front.job(job_id))["state"] == "cancelled"
+
+
+async def test_job_that_has_waited_for_weeks_is_counted_while_a_limit_holds_it(harness: Harness) -> None:
+    harness.retention = RetentionLimits(unfinished_job_ttl=20)
+    reviews, front = await start_pods(harness)
+    job_id = await front.send("reviews")
+    for name in "abc":
+        await wait(await reviews.app.next_request(), f"{name}=8s")
+    await wait(await reviews.app.next_request())
+    await harness.set_route("reviews", limits=[{"rate": "1/m"}])
+    await front.send("reviews")
+    (await reviews.app.next_request()).respond(200)
+
+    await put(reviews, job_id, "approval")
+    await asyncio.sleep(2)
+
+    counts = await harness.store.count_waiting_jobs(JobQuery(service="reviews"), harness.now_ms)
+    assert [count.limited for count in counts] == [1]
 
 
 async def test_lookup_finds_a_unique_job_whose_replacement_was_lost(harness: Harness) -> None:

@@ -47,7 +47,8 @@ end
 local function get_waiting_entry(history, id, record)
   local state = record[STATE]
   if record[LIMIT] ~= '' and record[CANCELLED_BY] == '' and not IS_FINISHED[state] then
-    local expires_ms = record[CREATED_MS] + history.limits.unfinished_ttl_ms
+    local renewed_ms = record[WAITS] > 0 and record[ACQUIRED_MS] or record[CREATED_MS] -- waits can outlast the TTL
+    local expires_ms = renewed_ms + history.limits.unfinished_ttl_ms
     return string.format(WAITING_ENTRY_FORMAT, 'limited', record[MAJOR], expires_ms) .. id
   elseif state == 'scheduled' or state == 'retrying' then
     return string.format(WAITING_ENTRY_FORMAT, 'delayed', record[MAJOR], record[DUE_MS]) .. id
