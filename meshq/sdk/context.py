@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from meshq.core.http.messages import HttpRequest
 from meshq.sdk.errors import CANCELLED_CODE, REJECTED_CODE, UNPROCESSABLE_STATUS, Problem
-from meshq.sdk.output import Emitted, OutputWriter, encode_entry
+from meshq.sdk.output import Emitted, OutputWriter, encode_entry, encode_reset
 from meshq.sdk.progress import ProgressReporter
 from meshq.sdk.propagation import NestedCalls, call_in, current_step
 from meshq.sdk.reply import decode_headers
@@ -85,6 +85,7 @@ class Context:
         """Created by the first progress report of a job. Internal."""
         self._output_writer: OutputWriter | None = None
         """Created by the first call of `emit`."""
+        self._emitted_parts: set[str] = set()
         self.is_abandoned = is_abandoned
         self._mesh = mesh
         self._loop = get_running_loop_or_none()
@@ -247,8 +248,15 @@ class Context:
                 if self._output_writer is None:
                     send = partial(self._mesh._append_output, self.message_id, self.nested.attempt_id)
                     self._output_writer = OutputWriter(send, self._loop, self.message_id)
+            self._emitted_parts.add(current_step.get())
             self._output_writer.add(line)
         return Emitted()
+
+    def _reset_output(self, part: str) -> None:
+        """Void what this attempt has written to a part. The sidecar does that for earlier attempts."""
+        if self._output_writer is not None and part in self._emitted_parts:
+            self._emitted_parts.remove(part)
+            self._output_writer.add(encode_reset(part))
 
     async def _flush_output(self) -> None:
         """Wait until the values of `emit` are stored, unless that would make the attempt time out."""

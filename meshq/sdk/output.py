@@ -50,6 +50,11 @@ def encode_entry(part: str, value: Any) -> bytes:
     return b'{"part":%b,"data":%b}\n' % (json.dumps(part).encode(), data)
 
 
+def encode_reset(part: str) -> bytes:
+    """Return the line of a batch that voids a part."""
+    return b'{"part":%b,"reset":true}\n' % json.dumps(part).encode()
+
+
 class OutputWriter:
     """Sends the output of one attempt in order, without gaps: after an entry that is lost, nothing more is sent.
 
@@ -82,7 +87,7 @@ class OutputWriter:
         self._task: asyncio.Task[None] | None = None
 
     def add(self, line: bytes) -> None:
-        """Queue a result of `encode_entry`. Any thread may call this."""
+        """Queue a result of `encode_entry` or `encode_reset`. Any thread may call this."""
         with self._lock:
             # The sidecar refuses the entry that exceeds the limit, which is then logged.
             if self._is_closed or self._added_bytes > MAX_OUTPUT_BYTES:

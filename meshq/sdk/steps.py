@@ -171,6 +171,7 @@ class Steps:
         """Let a failed step run again as it would in another attempt."""
         self._step_names -= self._coverage.list_ended_steps_within(name)
         self._context.nested.restart_step(name)
+        self._context._reset_output(name)
 
     async def _save_step(self, name: str, result: Any) -> bytes:
         try:

@@ -59,7 +59,7 @@ class OutputBatch(NamedTuple):
     """The entries of one append, and the attempt that writes them."""
 
     entries: Sequence[tuple[str, str]]
-    """The part and the data of each entry, as JSON without line breaks."""
+    """The part and the data of each entry, as JSON without line breaks. Empty data stands for a reset."""
     key: str
     """Hexadecimal. A batch with the same key as the previous one is a repetition, and is not appended."""
     acquired_ms: int

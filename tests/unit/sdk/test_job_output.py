@@ -1,6 +1,7 @@
 """`Context.emit` and `Job.output`."""
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -110,3 +111,23 @@ async def test_parent_frees_its_slot_while_it_reads_the_output_of_its_child() ->
     async with TestMesh() as mesh:
         await mesh.serve(llm, settings={"MESHQ_APP_CONCURRENCY": "1"})
         assert await (await mesh.client("shop").send("llm", "POST /parent")).result(timeout=20) == ["a"]
+
+
+async def test_second_try_of_a_step_voids_the_output_of_its_first() -> None:
+    llm = Service("llm")
+
+    @llm.post("/")
+    async def answer(ctx: Context) -> None:
+        async def write(tokens: str) -> None:
+            for token in tokens:
+                await ctx.emit(token)
+            if len(tokens) < 2:
+                raise ConnectionError
+
+        for tokens in ("", "a", "ab"):
+            with suppress(ConnectionError):
+                await ctx.step("summary", write, tokens)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(llm)
+        assert await read(await llm.mesh.send("llm", "POST /")) == ["a", "reset", "a", "b"]

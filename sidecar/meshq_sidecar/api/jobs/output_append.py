@@ -33,8 +33,13 @@ _NO_ROOM_DETAIL = (
 
 
 class _BatchLine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    data: msgspec.Raw
+    data: msgspec.Raw = msgspec.Raw()
     part: str | None = None
+    reset: bool = False
+
+    def __post_init__(self) -> None:
+        if bool(self.data) == self.reset:
+            raise ValueError('a line needs either "data" or "reset": true')
 
 
 _LINE_DECODER = msgspec.json.Decoder(_BatchLine)
@@ -96,14 +101,17 @@ def _parse_entries(request: HttpRequest, query: str) -> list[tuple[str, str]]:
         lines = _LINE_DECODER.decode_lines(body)
         if len(lines) > MAX_BATCH_ENTRIES:
             raise ValueError(f"the batch has more than {MAX_BATCH_ENTRIES} entries")
-        return [_encode_entry(part if line.part is None else line.part, bytes(line.data)) for line in lines]
+        return [
+            _encode_entry(part if line.part is None else line.part, None if line.reset else bytes(line.data))
+            for line in lines
+        ]
     except (ValueError, RecursionError) as error:
         example = 'lines such as {"part": "summary", "data": "Hello"}' if is_batch else 'JSON such as "Hello"'
         raise problem_error(Code.BAD_REQUEST, f"invalid output: {error}; send {example}") from None
 
 
-def _encode_entry(part: str, data: bytes) -> tuple[str, str]:
-    """Return both as JSON on one line. Numbers keep their digits. Raises `ValueError`."""
+def _encode_entry(part: str, data: bytes | None) -> tuple[str, str]:
+    """Return both as JSON on one line, or "" for the None of a reset. Numbers keep their digits. Raises `ValueError`."""
     if len(part) > MAX_PART_LENGTH:
         raise ValueError(f"the name of a part has more than {MAX_PART_LENGTH} characters")
-    return msgspec.json.encode(part).decode(), msgspec.json.format(data, indent=-1).decode()
+    return msgspec.json.encode(part).decode(), "" if data is None else msgspec.json.format(data, indent=-1).decode()

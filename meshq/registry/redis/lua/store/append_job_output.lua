@@ -10,6 +10,11 @@ local KEY_OVERHEAD_BYTES = 512
 local MIN_SPARE_BYTES = 1024 -- quota is reserved ahead, so that most appends need one round trip
 local changed_tags = {} -- by stream
 
+-- Empty data stands for a reset.
+local function format_entry(part, data)
+  return '{"part":' .. part .. (data == '' and ',"reset":true' or ',"data":' .. data) .. '}\n'
+end
+
 -- Returns the batch as lines, and the fields of the parts that the attempt writes to for the first time with their size.
 local function format_batch(key, entries, attempt)
   local lines, new_fields, field_bytes, is_seen = {}, {}, 0, {}
@@ -23,11 +28,11 @@ local function format_batch(key, entries, attempt)
       end
       if not writer then
         field_bytes = field_bytes + #part + FIELD_OVERHEAD_BYTES
-      elseif writer ~= attempt then
-        lines[#lines + 1] = '{"part":' .. part .. ',"reset":true}\n'
+      elseif writer ~= attempt and data ~= '' then
+        lines[#lines + 1] = format_entry(part, '')
       end
     end
-    lines[#lines + 1] = '{"part":' .. part .. ',"data":' .. data .. '}\n'
+    lines[#lines + 1] = format_entry(part, data)
   end
   return table.concat(lines), new_fields, field_bytes
 end
