@@ -22,8 +22,8 @@ from meshq_sidecar.inbound.receiver import Receiver
 
 _LOST_PROBLEM = Problem(
     Code.UNAVAILABLE,
-    "the job is unknown, but Redis has recently lost data or been unavailable. A waiting job is found again within "
-    "24 hours: repeat the request later",
+    "the job is unknown, but Redis has recently lost data, or been unavailable or full. A waiting job is found again "
+    "when it next runs: repeat the request later",
 )
 _IN_BROKER_PROBLEM = Problem(
     Code.UNAVAILABLE,

@@ -3,8 +3,8 @@
 import asyncio
 
 from meshq.core.errors import Code, problem_error
-from meshq.core.jobs.record import ListedJob
-from meshq.core.jobs.values import Load, Put, Resumption, ValuesReply, ValuesStatus, make_placeholder
+from meshq.core.jobs.record import JobQuery, JobState, ListedJob, format_cursor_time
+from meshq.core.jobs.values import MAX_POLL_SECONDS, Load, Put, Resumption, ValuesReply, ValuesStatus, make_placeholder
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Publication, PublishOutcome, StoreUnavailableError
 from meshq.messaging.jobs.wake import publish_copy, wake_job
@@ -47,7 +47,19 @@ class JobValues:
     async def may_lack_jobs(self) -> bool:
         """Return whether a job without a record may still be waiting. After an outage, a loss may be unnoticed so far."""
         is_unsure = self._unrecorded_losses > 0 or self._context.outages.is_ongoing
-        return is_unsure or await self._store.has_lost_data(self._service)
+        return is_unsure or await self._store.has_lost_data(self._service) or await self._has_recent_gap()
+
+    async def _has_recent_gap(self) -> bool:
+        """A waiting job whose record has no room extends its history's gap each time that it looks for its values."""
+        now_ms = self._context.clock.mesh_ms()
+        since_ms = now_ms - 1000 * MAX_POLL_SECONDS
+        no_jobs = JobQuery(
+            service=self._service,
+            states=frozenset({JobState.WAITING}),
+            since_ms=since_ms,
+            before=format_cursor_time(since_ms),
+        )
+        return (await self._store.list_jobs(no_jobs, now_ms)).gaps.missed_ms > 0
 
     def find_running(self, job_id: str) -> TrackedJob | None:
         """Return a job whose app is running in this instance, and which is not being cancelled."""

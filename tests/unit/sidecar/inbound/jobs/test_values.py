@@ -258,6 +258,14 @@ async def test_timer_restores_a_job_that_redis_has_lost(harness: Harness) -> Non
     assert (await front.job(job_id))["state"] == "cancelled"
 
 
+async def test_job_whose_record_has_found_no_room_is_not_reported_as_unknown(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    with harness.faults.fill_redis(0.86):
+        job_id = await front.send("reviews", "POST /review", headers={"Meshq-Unique-Key": "c7", "Meshq-Delay": "5s"})
+        lookup = await reviews.api("GET /v1/jobs/unique?path=/review&key=c7")
+        assert (await put(reviews, job_id, "approval"), lookup.status) == (503, 503)
+
+
 async def test_job_that_has_waited_for_weeks_is_counted_while_a_limit_holds_it(harness: Harness) -> None:
     harness.retention = RetentionLimits(unfinished_job_ttl=20)
     reviews, front = await start_pods(harness)
