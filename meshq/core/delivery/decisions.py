@@ -79,6 +79,8 @@ class RetryAfterDelay(NamedTuple):
     """Whether a limit has kept the job from starting."""
     wait: Wait | None = None
     """Set if the deferral is a job's wait for values."""
+    is_behind_wait: bool = False
+    """Whether the message is a duplicate of a job that waits for values."""
 
 
 class Requeue(NamedTuple):

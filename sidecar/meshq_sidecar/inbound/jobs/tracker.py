@@ -598,7 +598,9 @@ class JobTracker:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
         # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost.
-        return RetryAfterDelay(request, _get_recheck_seconds(record, self._clock.mesh_ms()))
+        now_ms = self._clock.mesh_ms()
+        is_behind_wait = record.get_state(now_ms) is JobState.WAITING
+        return RetryAfterDelay(request, _get_recheck_seconds(record, now_ms), is_behind_wait=is_behind_wait)
 
     def _may_have_unreported_holder(self, job: TrackedJob, record: JobRecord) -> bool:
         """Return whether another instance's lease may have expired only because of an outage."""

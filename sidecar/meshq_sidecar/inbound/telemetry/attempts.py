@@ -134,7 +134,8 @@ class Telemetry:
         decision = record.decision
         # The delay queues are shared, so only these counts show whose messages they hold. An ordered one stays here.
         # A wait is no retry, and must not keep its service from scaling to zero. The job's record counts it.
-        is_counted = not (record.source.ordered or (isinstance(decision, RetryAfterDelay) and decision.wait))
+        is_wait = isinstance(decision, RetryAfterDelay) and (decision.wait is not None or decision.is_behind_wait)
+        is_counted = not (record.source.ordered or is_wait)
         if isinstance(decision, RetryAfterDelay | Forward) and decision.delay_seconds and is_counted:
             self._counters.record_retry(topic, due_at=now + decision.delay_seconds)
             self._retries.record(topic, record.delivery_queue, decision.delay_seconds)

@@ -111,8 +111,16 @@ async def test_job_in_a_long_backoff_is_woken_and_runs_once(
     assert len(mail.app.requests) == 2
 
 
-async def test_waiting_job_counts_as_delayed_and_lets_its_service_scale_to_zero(harness: Harness) -> None:
-    await start_waiting(harness)
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_waiting_job_counts_as_delayed_and_lets_its_service_scale_to_zero(
+    harness: Harness, is_repeated: bool
+) -> None:
+    reviews, shop = await harness.start("reviews"), await harness.start_client("shop")
+    await shop.send("reviews", headers={"Idempotency-Key": "k"})
+    (await reviews.app.next_request()).respond(429, headers=WAIT)
+    await asyncio.sleep(10)
+    if is_repeated:
+        await shop.send("reviews", headers={"Idempotency-Key": "k"})
     await harness.set_route("reviews", scale={"min": 0, "idle": "30s"})
     sampler = harness.sampler(job_store=harness.store)
     for _ in range(12):
@@ -122,7 +130,7 @@ async def test_waiting_job_counts_as_delayed_and_lets_its_service_scale_to_zero(
     gauges = get_gauge_values(sampler.get_signal("reviews.v1"))
     assert (gauges["delayed_jobs"], gauges["desired_replicas"]) == (1, 0)
     rows = (await harness.control("GET /v1/queues")).json()
-    assert [row for row in rows if row["kind"] == "delay"] == []
+    assert sum(row["ready"] for row in rows if row["kind"] == "delay") == is_repeated
 
 
 @pytest.mark.parametrize("command", ["queues purge reviews@1 -y", "jobs cancel --service reviews --state waiting -y"])
