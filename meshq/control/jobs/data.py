@@ -15,7 +15,7 @@ from meshq.messaging.jobs.wake import decode_request
 
 async def describe_job_data(store: Store, job: ListedJob, reveal: bool) -> dict[str, Any]:
     """Return the JSON of `GET /v1/jobs/{job}/data`. Raises `StoreUnavailableError`."""
-    reply = await store.use_job_values(job.service, job.id, Load())
+    reply = await store.use_job_values(job.service, job.id, Load(min_opened_ms=job.record.opened_ms))
     values = {name: text if reveal else _redact_value(name, text) for name, text in reply.values.items()}
     request = None
     is_redacted = False

@@ -99,6 +99,7 @@ class Check(_MessageCommand, frozen=True, kw_only=True):
 
     holder: str = ""
     attempt: int
+    waits: int = 0
 
 
 class Acquire(_MessageCommand, frozen=True, kw_only=True):

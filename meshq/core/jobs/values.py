@@ -40,13 +40,14 @@ class Resumption(Struct, frozen=True, kw_only=True):
     """Shows that a command comes from a running attempt. It ends the suspension, and restores the fields of the message."""
 
     fields: dict[str, str]
-    fresh_replay_ms: int
-    """The fields from before a later fresh replay are deleted."""
+    opened_ms: int
+    """The job's `JobRecord.opened_ms`. The fields of its earlier work are deleted."""
 
 
 class Load(_Command, frozen=True, kw_only=True):
-    """Returns the fields, and the copy."""
+    """Returns the fields and the copy, unless they belong to work from before `min_opened_ms`."""
 
+    min_opened_ms: int = 0
     resumption: Resumption | None = None
 
 
@@ -58,6 +59,8 @@ class Put(_Command, frozen=True, kw_only=True):
     placeholder: str
     """The result of `make_placeholder`, with which a value that only the timer has can be compared."""
     resumption: Resumption | None = None
+    opened_ms: int | None = None
+    """As in `Resumption`, for a signal."""
 
 
 class TakeCopy(_Command, frozen=True):

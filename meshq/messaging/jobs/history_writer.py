@@ -223,6 +223,7 @@ def build_check(request: Request, holder: str = "", key: str = "") -> Check:
         key=key,
         unique=request.durable_options.unique,
         holder=holder,
+        waits=request.durable_options.waits,
         attempt=request.attempt,
     )
 

@@ -67,10 +67,10 @@ async def find_unique_job(values: JobValues, clock: Clock, unique_key: str) -> H
 
 
 async def load_values(values: JobValues, job_id: str) -> HttpResponse:
-    running = values.find_running(job_id)
-    if running is None and isinstance(refusal := await _find_unfinished(values, job_id), HttpResponse):
-        return refusal
-    reply = await values.load(job_id, running)
+    job = values.find_running(job_id) or await _find_unfinished(values, job_id)
+    if isinstance(job, HttpResponse):
+        return job
+    reply = await values.load(job)
     if not reply.is_complete:
         return _IN_BROKER_PROBLEM.as_response()
     body = msgspec.json.encode({name: msgspec.Raw(text) for name, text in reply.values.items()})

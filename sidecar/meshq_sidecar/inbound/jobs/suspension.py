@@ -81,7 +81,7 @@ class Suspension:
             if isinstance(decision, RetryAfterDelay) and has_run and message.can_wait and _is_worth_waking(decision):
                 attempt.decision = await self._suspend(message, decision)
             if isinstance(attempt.decision, SendToDeadLetters) and message.reply_to:
-                await self._move_values(attempt)
+                await self._move_values(message, attempt)
         return attempt
 
     async def _suspend(self, message: Message, retry: RetryAfterDelay) -> RetryAfterDelay | SendToDeadLetters:
@@ -90,8 +90,10 @@ class Suspension:
         delivery = message.handle.delivery
         copy = request.republished_by(context.broker.user, message.sender.verified_name)
         copy = copy.with_delivery(arrival=message.get_arrival(context.clock))
+        job = self._jobs.get(message)
+        assert job is not None
         command = Suspend(
-            resumption=get_resumption(message),
+            resumption=get_resumption(job),
             run=get_run(request),
             attempt=request.attempt,
             timeouts_ms={} if retry.wait is None else retry.wait.timeouts_ms,
@@ -109,11 +111,13 @@ class Suspension:
         seconds = get_timer_seconds(wait, created_ms, now_ms, has_copy=reply.status is ValuesStatus.OK)
         return retry._replace(wait=wait, delay_seconds=seconds)
 
-    async def _move_values(self, attempt: Attempt) -> None:
+    async def _move_values(self, message: Message, attempt: Attempt) -> None:
         """Add the values to a job's dead letter. Redis stays unchanged, because the message may be only a copy."""
         request = attempt.request
         carried = request.durable_options.values or CarriedValues()
-        if fields := carried.fields | (await self._use(request, Load())).stored_fields:
+        job = self._jobs.get(message)
+        assert job is not None
+        if fields := carried.fields | (await self._use(request, Load(min_opened_ms=job.opened_ms))).stored_fields:
             attempt.request = request.with_delivery(values=CarriedValues(fields=fields))
         attempt.has_all_values = True
 

@@ -157,6 +157,8 @@ class TrackedJob:
     attempt: _RunningAttempt | None = None
     cancelled_by: str = ""
     replaced_by: str = ""
+    opened_ms: int = 0
+    """Its `JobRecord.opened_ms`, as far as this message and its `Acquire` show."""
     has_used_values: bool = False
     """Whether the app has read or written a value here, which has restored those of the message."""
     failure: SendToDeadLetters | None = None
@@ -220,7 +222,8 @@ class JobTracker:
         """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        job = TrackedJob(message)
+        options = message.request.durable_options
+        job = TrackedJob(message, opened_ms=max(options.accepted_ms, options.fresh_replay_ms))
         if should_deduplicate(message.request):
             job.key = build_key(message.request, message.sender.idempotency_scope, message.source.topic)
         self._jobs[message.handle] = job
@@ -410,6 +413,7 @@ class JobTracker:
         self, inner: Serve, message: Message, job: TrackedJob, running: Report, record: JobRecord
     ) -> Attempt:
         """Run a leased job whose record may know of more attempts, deferrals, crashes or interruptions than its message."""
+        job.opened_ms = record.opened_ms or job.opened_ms
         request = replace(message.request, attempt=record.attempt)
         options = request.durable_options
         request = request.with_delivery(

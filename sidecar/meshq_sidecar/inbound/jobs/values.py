@@ -10,7 +10,6 @@ from meshq.interfaces import Publication, PublishOutcome, StoreUnavailableError
 from meshq.messaging.jobs.wake import publish_copy, wake_job
 from meshq.messaging.publisher import RetryWindow
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.delivery.message import Message
 from meshq_sidecar.inbound.jobs.results import WRITE_RETRY_SECONDS
 from meshq_sidecar.inbound.jobs.tracker import JobTracker, TrackedJob
 
@@ -73,18 +72,18 @@ class JobValues:
     async def find_unique(self, unique_key: str) -> list[ListedJob]:
         return await self._store.find_unique_jobs(self._service, unique_key)
 
-    async def load(self, job_id: str, running: TrackedJob | None) -> ValuesReply:
-        if running is None:
-            return await self._store.use_job_values(self._service, job_id, Load())
+    async def load(self, job: TrackedJob | ListedJob) -> ValuesReply:
+        if isinstance(job, ListedJob):
+            return await self._store.use_job_values(self._service, job.id, Load(min_opened_ms=job.record.opened_ms))
         reply = await self._store.use_job_values(
-            self._service, job_id, Load(resumption=get_resumption(running.message))
+            self._service, job.message.request.id, Load(resumption=get_resumption(job))
         )
-        running.has_used_values = True
+        job.has_used_values = True
         return reply
 
     async def save(self, job: TrackedJob, name: str, text: str) -> ValuesStatus:
         """Write a value of a job that is running here. A new one is progress, as a new checkpoint is."""
-        resumption = None if job.has_used_values else get_resumption(job.message)
+        resumption = None if job.has_used_values else get_resumption(job)
         put = Put(name=name, text=text, placeholder=make_placeholder(text), resumption=resumption)
         reply = await self._store.use_job_values(self._service, job.message.request.id, put)
         job.has_used_values = True
@@ -94,7 +93,7 @@ class JobValues:
 
     async def signal(self, job: ListedJob, name: str, text: str) -> ValuesStatus:
         """Write a value of any other job, and wake it if it waits for that. Raises `ProblemError` without a confirm."""
-        put = Put(name=name, text=text, placeholder=make_placeholder(text))
+        put = Put(name=name, text=text, placeholder=make_placeholder(text), opened_ms=job.record.opened_ms)
         reply = await self._store.use_job_values(self._service, job.id, put)
         if reply.copy:
             await publish_copy(self._store, self._publish, self._service, job.caller, reply)
@@ -110,8 +109,6 @@ class JobValues:
             raise problem_error(Code.UNAVAILABLE, "the broker has not confirmed the job's wake: repeat the request")
 
 
-def get_resumption(message: Message) -> Resumption:
-    options = message.request.durable_options
-    return Resumption(
-        fields={} if options.values is None else options.values.fields, fresh_replay_ms=options.fresh_replay_ms
-    )
+def get_resumption(job: TrackedJob) -> Resumption:
+    carried = job.message.request.durable_options.values
+    return Resumption(fields={} if carried is None else carried.fields, opened_ms=job.opened_ms)

@@ -229,6 +229,7 @@ JOB_RECORD = JobRecord(
     waits=1,
     waiting_since_ms=NOW_MS + 11,
     waiting_until_ms=NOW_MS + 12,
+    restarted_ms=NOW_MS + 13,
     has_output=True,
 )
 CHECKPOINT = JobCheckpoint(

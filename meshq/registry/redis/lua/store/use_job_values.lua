@@ -9,7 +9,7 @@
 --   #run:<run>   the lowest attempt of that run whose message is not stale
 --   #last        when the last of its timers is due
 --   #woken       set if a copy was published, so that a timer remains
---   #fresh       the `fresh_replay_ms` of the attempts that have used the values
+--   #opened      the `JobRecord.opened_ms` of the work that the fields belong to
 --   #ended       set if the job has ended, and the hash remains only for its stale timers
 -- ARGS: the command, the size limit of the fields, the TTL.
 -- Returns: {a `ValuesStatus` or 'full', a flat list of fields, the copy or false}.
@@ -103,18 +103,25 @@ local function list_fields()
   return list
 end
 
-local function resume(resumption)
-  if tonumber(get('#fresh') or resumption.fresh_replay_ms) < resumption.fresh_replay_ms then
+-- A job with an idempotency key can do new work under the same ID, which must not start with an earlier approval.
+local function open(opened_ms)
+  if tonumber(get('#opened') or opened_ms) < opened_ms then
     delete_fields()
+    redis.call('HDEL', key, '#copy', '#names', '#suspended')
   end
+  raise('#opened', opened_ms)
+  redis.call('HDEL', key, '#ended')
+end
+
+local function resume(resumption)
+  open(resumption.opened_ms)
   for name, text in pairs(resumption.fields) do
     local stored = get(name)
     if not stored or is_placeholder(stored) then
       set_field(name, text, stored)
     end
   end
-  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#ended')
-  raise('#fresh', resumption.fresh_replay_ms)
+  redis.call('HDEL', key, '#copy', '#names', '#suspended')
 end
 
 local function reply_with_copy(status)
@@ -126,7 +133,10 @@ local function reply_with_copy(status)
   return status, list_fields(), copy
 end
 
-function apply.load()
+function apply.load(load)
+  if load.min_opened_ms > tonumber(get('#opened') or load.min_opened_ms) then
+    return 'ok'
+  end
   return 'ok', list_fields(), get('#copy')
 end
 
@@ -209,7 +219,7 @@ function apply.finish(finish)
     return 'ok'
   end
   delete_fields()
-  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#fresh')
+  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#opened')
   set('#run:' .. finish.run, format_int(ENDED_ATTEMPT))
   set('#ended', '1')
   expire_if_settled()
@@ -221,6 +231,8 @@ return for_each_item(1, 3, function(key_offset, arg_offset)
   key, is_changed = KEYS[key_offset + 1], false
   if command.resumption then
     resume(command.resumption)
+  elseif command.opened_ms then
+    open(command.opened_ms)
   end
   local status, fields, copy = apply[command.type](command, max_bytes)
   if is_changed then

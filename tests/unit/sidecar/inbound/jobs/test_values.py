@@ -377,3 +377,63 @@ async def test_caller_cannot_forge_values(harness: Harness, dead_lettered_by: st
     await reviews.app.next_request()
 
     assert await read(reviews, request.id) == {}
+
+
+async def let_key_expire(harness: Harness) -> None:
+    harness.clock.synchronize(harness.now_ms + 25 * 3600 * 1000)
+    await asyncio.sleep(30)
+
+
+async def test_new_work_under_the_same_id_does_not_inherit_an_ignored_signal(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await front.send("reviews", headers=KEY | {"Meshq-Delay": "1s"})
+    await put(reviews, job_id, "approval")
+    (await reviews.app.next_request()).respond(200)
+    await harness.settle()
+    await let_key_expire(harness)
+
+    await front.send("reviews", headers=KEY | {"Meshq-Delay": "1s"})
+    assert (await read(reviews, job_id), await put(reviews, job_id, "early")) == ({}, 201)
+    await reviews.app.next_request()
+
+    assert await read(reviews, job_id) == {"early": True}
+
+
+async def test_timer_of_cancelled_work_does_not_start_new_work_under_the_same_id(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await start_waiting(reviews, front, "approval=2s", headers=KEY)
+    await reviews.api("POST /v1/self/pause", json={})
+    await front.api(f"DELETE /v1/jobs/{job_id}")
+    await let_key_expire(harness)
+
+    await front.send("reviews", "POST /review", headers=KEY)
+    await reviews.api("POST /v1/self/resume")
+    await reviews.app.next_request()
+
+    assert await read(reviews, job_id) == {}
+
+
+async def test_signal_before_a_fresh_replay_starts_is_kept(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await start_waiting(reviews, front, "approval=1s")
+    (await reviews.app.next_request()).respond(422)
+    await asyncio.sleep(1)
+    await reviews.api("POST /v1/self/pause", json={})
+    assert (await harness.cli("dead", "replay", job_id, "--fresh")).code == 0
+
+    assert await put(reviews, job_id, "approval") == 201
+    await reviews.api("POST /v1/self/resume")
+    await reviews.app.next_request()
+
+    assert await read(reviews, job_id) == {"approval": True}
+
+
+async def test_replay_does_not_take_over_a_later_submission_that_waits(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await start_waiting(reviews, front, "approval=1s", headers=KEY)
+    (await reviews.app.next_request()).respond(422)
+    await asyncio.sleep(2)
+    await start_waiting(reviews, front, headers=KEY)
+
+    assert (await harness.cli("dead", "replay", job_id)).code == 1
+    assert ((await front.job(job_id))["state"], await read(reviews, job_id)) == ("waiting", DRAFT)

@@ -10,7 +10,7 @@ function apply.accept(stored, accept, job)
   local record = stored
   local may_set_parent = true
   if not stored or is_restart(stored, accept) or may_have_stored_response(stored, accept, job) then
-    record = stored and reopen(stored) or create_record(accept)
+    record = stored and reopen(stored, accept) or create_record(accept)
     record[STATE] = accept.due_ms > 0 and 'scheduled' or 'queued'
     record[DUE_MS] = accept.due_ms
     record[READY_MS] = math.max(record[READY_MS], accept.due_ms)

@@ -7,7 +7,7 @@ function apply.acquire(stored, command, job)
   end
   local record = stored or create_record(command)
   if stored and is_restart(stored, command) then
-    record = reopen(stored)
+    record = reopen(stored, command)
   end
   if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= command.holder then
     end_abandoned_attempt(record)

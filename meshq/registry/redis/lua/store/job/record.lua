@@ -18,6 +18,7 @@ end
 local function create_record(command)
   local record = new_record()
   record[CREATED_MS] = command.created_ms
+  record[RESTARTED_MS] = command.fresh_replay_ms or 0
   if command.replays > 0 or (command.attempt or 1) > 1 then
     record[PAST_ATTEMPTS] = ';' -- see `add_past_attempt`
     record[READY_MS] = now
@@ -62,8 +63,8 @@ local function end_abandoned_attempt(record)
   end_attempt(record, record[LEASE_UNTIL_MS] - JOB_LEASE_MS, record[IS_INTERRUPTED] and 'interrupted' or 'lost', 0)
 end
 
--- Returns the record with which a finished job starts again.
-local function reopen(old)
+-- Returns the record with which a finished job starts again, because of a command's message.
+local function reopen(old, command)
   if IS_FINISHED[old[STATE]] and not end_attempt(old, old[FINISHED_MS], old[STATE], old[STATUS]) then
     add_past_attempt(old, 0, old[FINISHED_MS], old[FINISHED_MS], old[STATE], 0) -- it has ended without an attempt
   end
@@ -72,6 +73,7 @@ local function reopen(old)
     record[field] = old[field]
   end
   record[READY_MS] = now
+  record[RESTARTED_MS] = math.max(old[RESTARTED_MS], command.replays > 0 and command.fresh_replay_ms or command.created_ms)
   return record
 end
 

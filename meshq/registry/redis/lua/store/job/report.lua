@@ -97,7 +97,7 @@ function apply.report(stored, report, job)
   local is_resubmitted_since_end = 0 < record[FINISHED_MS]
     and record[FINISHED_MS] <= record[RESUBMITTED_MS] + tolerance_ms
   if report.state == 'failed' and is_resubmitted_since_end then
-    local reopened = reopen(record)
+    local reopened = reopen(record, {replays = 0, created_ms = record[RESUBMITTED_MS]})
     reopened[CANCELLED_BY] = record[CANCELLED_BY]
     return reopened
   end

@@ -39,6 +39,8 @@ local function decide_by_record(stored, command)
     return 'start'
   elseif stored[STATE] == 'succeeded' or stored[STATE] == 'failed' then
     return 'finished'
+  elseif command.waits > 0 and command.submission ~= stored[SUBMISSION] and command.created_ms < stored[RESTARTED_MS] then
+    return 'finished' -- a timer of the job's earlier work
   elseif stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= command.holder then
     return 'elsewhere'
   elseif stored[CANCELLED_BY] ~= '' or stored[STATE] == 'cancelled' then
