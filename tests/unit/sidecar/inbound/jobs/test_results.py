@@ -297,7 +297,8 @@ async def test_dead_lettered_callback_is_replayed(harness: Harness, user: str, s
     assert (await harness.cli("dead", "replay", "checkout.v1", "--all")).out == "1 replayed\n"
 
     original, replayed = checkout.app.requests[0], await checkout.app.next_request()
-    assert (replayed.target, replayed.headers, replayed.body) == (original.target, original.headers, b"made")
+    headers = dict(original.headers) | {"meshq-attempt-id": replayed.headers["Meshq-Attempt-Id"]}
+    assert (replayed.target, dict(replayed.headers), replayed.body) == (original.target, headers, b"made")
 
 
 async def test_result_that_the_operator_replays_is_attributed_to_the_service_that_it_names(harness: Harness) -> None:
