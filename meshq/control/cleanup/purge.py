@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from meshq.control.cleanup.purged_values import delete_values, is_leftover
 from meshq.control.errors import UnavailableError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
@@ -292,15 +293,17 @@ class Purge:
     async def _remove(self, queue: str, deliveries: Sequence[Delivery]) -> int:
         """Remove the messages that were sent before the purge began, and return their number."""
         old_deliveries = []
-        genuine_requests = list[Request]()
+        genuine = list[tuple[Request, Delivery]]()
         for delivery in deliveries:
             request = _decode_request(delivery)
             if request is not None and request.is_durable and request.durable_options.accepted_ms > self.started_ms:
                 continue
             old_deliveries.append(delivery)
             if request is not None and self._is_genuine(request, delivery):
-                genuine_requests.append(request)
+                genuine.append((request, delivery))
+        genuine_requests = await self._omit_leftovers(genuine)
         await record_purged(self.store, self.service, genuine_requests)
+        await asyncio.gather(*(delete_values(self.store, self.service, request) for request in genuine_requests))
         if topology.is_call_queue(queue):
             # A caller does not know that its call has been moved here from a stopped major version.
             for call_queue in self._call_queues:
@@ -313,6 +316,17 @@ class Purge:
         for request in genuine_requests:
             await self._delete_body(request)
         return len(old_deliveries)
+
+    async def _omit_leftovers(self, messages: Sequence[tuple[Request, Delivery]]) -> list[Request]:
+        """A leftover timer must neither cancel its job nor delete its body."""
+        now_ms = self.clock.mesh_ms()
+        are_leftovers = await asyncio.gather(
+            *(
+                is_leftover(self.store, self.service, request, now_ms, is_redelivered=delivery.redelivered)
+                for request, delivery in messages
+            )
+        )
+        return [request for (request, _), is_omitted in zip(messages, are_leftovers, strict=True) if not is_omitted]
 
     def _is_genuine(self, request: Request, delivery: Delivery) -> bool:
         """Return False if a sender has claimed another caller's name, to have that caller's job or body removed.

@@ -143,3 +143,32 @@ async def test_waiting_job_blocks_retirement_until_it_is_cancelled(harness: Harn
     assert (await read_job(harness, job_id))["state"] == "cancelled"
     assert "delayed job" not in (await harness.cli("retire", "reviews@1", "--dry-run")).out
     assert (await reviews.api(f"PUT /v1/jobs/{job_id}/values/approval", body=b"true")).status == 410
+
+
+async def test_purge_deletes_the_values_of_the_jobs_that_it_removes_from_a_queue(harness: Harness) -> None:
+    reviews, woken_id = await start_waiting(harness)
+    await reviews.api("POST /v1/self/pause", json={})
+    unstarted_id = await (await harness.start_client("shop")).send("reviews")
+    for job_id in (woken_id, unstarted_id):
+        assert (await reviews.api(f"PUT /v1/jobs/{job_id}/values/approval", json="by ann")).status == 201
+
+    assert (await harness.cli("queues", "purge", "reviews", "-y")).code == 0
+
+    assert "by ann" not in repr(harness.redis.keyspace.values)
+
+
+async def test_purge_of_a_leftover_timer_lets_the_running_attempt_finish(harness: Harness) -> None:
+    reviews = await harness.start("reviews")
+    job_id = await (await harness.start_client("shop")).send("reviews")
+    (await reviews.app.next_request()).respond(429, headers={"Meshq-Wait": "approval=3s"})
+    await asyncio.sleep(1)
+    await reviews.api(f"PUT /v1/jobs/{job_id}/values/approval", json=True)
+    resumed = await reviews.app.next_request()
+    await reviews.api("POST /v1/self/pause", json={})
+    await asyncio.sleep(3)
+
+    assert (await harness.control("POST /v1/purge/reviews")).json()["messages"] == 1
+
+    assert (await read_job(harness, job_id))["state"] == "running"
+    resumed.respond(200)
+    assert (await read_job(harness, job_id))["state"] == "succeeded"
