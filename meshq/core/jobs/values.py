@@ -98,6 +98,8 @@ class Finish(_Command, frozen=True, kw_only=True):
     """The job has ended. Its values are deleted, and its remaining timers become stale."""
 
     run: str
+    moved_names: list[str] | None = None
+    """The fields in the job's dead letter. If a value has arrived since, all of them stay for a replay."""
 
 
 ValuesCommand = Load | Put | TakeCopy | Suspend | Confirm | Verify | Finish

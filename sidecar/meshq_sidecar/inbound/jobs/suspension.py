@@ -139,7 +139,8 @@ class Suspension:
             case Completion() | CancelRequest():
                 return Finish(run=get_run(message.request))
             case SendToDeadLetters() if attempt.has_all_values:
-                return Finish(run=get_run(message.request))
+                moved = attempt.request.durable_options.values or CarriedValues()
+                return Finish(run=get_run(message.request), moved_names=list(moved.fields))
             case RetryAfterDelay(request, delay_seconds):
                 return self._build_confirm(message, request, delay_seconds)
             case Forward(_, delay_seconds):

@@ -212,9 +212,20 @@ function apply.verify(verify)
   return 'stale'
 end
 
+local function has_other_value(names)
+  local fields = read_fields()
+  for _, name in ipairs(names) do
+    fields[name] = nil
+  end
+  return next(fields) ~= nil
+end
+
 -- A job that was woken has left a timer in the broker, which can outlast the job's record.
 function apply.finish(finish)
-  if not get('#woken') then
+  if finish.moved_names and has_other_value(finish.moved_names) then
+    set('#run:' .. finish.run, format_int(ENDED_ATTEMPT))
+    return 'ok'
+  elseif not get('#woken') then
     redis.call('DEL', key)
     return 'ok'
   end

@@ -308,6 +308,22 @@ async def test_replay_keeps_the_values_unless_it_is_fresh(harness: Harness, opti
     assert await read(reviews, job_id) == ({} if options else DRAFT | {"approval": None})
 
 
+async def test_replay_has_a_signal_that_arrives_while_its_job_is_being_dead_lettered(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await start_waiting(reviews, front, "reminder=1s")
+    attempt = await reviews.app.next_request()
+    with harness.faults.hold_confirms(reviews):
+        attempt.respond(422)
+        await asyncio.sleep(0.1)
+        assert await put(reviews, job_id, "approval") == 201
+    await harness.settle()
+
+    await harness.cli("dead", "replay", job_id)
+    await reviews.app.next_request()
+
+    assert await read(reviews, job_id) == DRAFT | {"reminder": None, "approval": True}
+
+
 async def test_job_that_fails_without_its_app_takes_its_values_along(harness: Harness) -> None:
     reviews, front = await start_pods(harness)
     job_id = await front.send("reviews", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
