@@ -63,6 +63,12 @@ class Put(_Command, frozen=True, kw_only=True):
     """As in `Resumption`, for a signal."""
 
 
+class Retract(_Command, frozen=True, kw_only=True):
+    """Undoes a `Put` that was too late for a job that has ended, and then returns `STALE`."""
+
+    name: str
+
+
 class TakeCopy(_Command, frozen=True):
     """Returns the copy and the fields. The copy stays until the job resumes, so that a failed wake can be repeated."""
 
@@ -102,7 +108,7 @@ class Finish(_Command, frozen=True, kw_only=True):
     """The fields in the job's dead letter. If a value has arrived since, all of them stay for a replay."""
 
 
-ValuesCommand = Load | Put | TakeCopy | Suspend | Confirm | Verify | Finish
+ValuesCommand = Load | Put | Retract | TakeCopy | Suspend | Confirm | Verify | Finish
 
 
 class ValuesStatus(Enum):
@@ -113,7 +119,7 @@ class ValuesStatus(Enum):
     CONFLICT = "conflict"  # another value exists, which may be the null of a timeout
     TOO_LARGE = "too-large"
     NO_COPY = "no-copy"  # `Suspend` has stored no copy
-    STALE = "stale"
+    STALE = "stale"  # the message or the value is too late
     MISSING = "missing"  # `Verify` has found nothing about the job
 
 

@@ -90,6 +90,8 @@ async def put_value(receiver: Receiver, job_id: str, name: str, text: str) -> Ht
             return error.problem.as_response()
     if status is ValuesStatus.TOO_LARGE:
         return Problem(Code.TOO_LARGE, TOO_LARGE_DETAIL).as_response()
+    if status is ValuesStatus.STALE:
+        return _respond_to_ended_job()
     if status is ValuesStatus.CONFLICT:
         return conflict_response("the job has another value with this name, or its wait for it has timed out")
     if status is ValuesStatus.CREATED and running is not None:
@@ -113,8 +115,12 @@ async def _find_unfinished(values: JobValues, job_id: str) -> ListedJob | HttpRe
     if job is None:
         return await _respond_to_unknown_job(values, f"this service has received no job with the ID {job_id[:64]!r}")
     if job.record.is_finished or job.record.is_cancelled:
-        return problem_response(410, "Gone", "the job has ended or is being cancelled")
+        return _respond_to_ended_job()
     return job
+
+
+def _respond_to_ended_job() -> HttpResponse:
+    return problem_response(410, "Gone", "the job has ended or is being cancelled")
 
 
 async def _respond_to_unknown_job(values: JobValues, detail: str) -> HttpResponse:

@@ -4,7 +4,16 @@ import asyncio
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.jobs.record import JobQuery, JobState, ListedJob, format_cursor_time
-from meshq.core.jobs.values import MAX_POLL_SECONDS, Load, Put, Resumption, ValuesReply, ValuesStatus, make_placeholder
+from meshq.core.jobs.values import (
+    MAX_POLL_SECONDS,
+    Load,
+    Put,
+    Resumption,
+    Retract,
+    ValuesReply,
+    ValuesStatus,
+    make_placeholder,
+)
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Publication, PublishOutcome, StoreUnavailableError
 from meshq.messaging.jobs.wake import publish_copy, wake_job
@@ -97,7 +106,17 @@ class JobValues:
         reply = await self._store.use_job_values(self._service, job.id, put)
         if reply.copy:
             await publish_copy(self._store, self._publish, self._service, job.caller, reply)
+        elif reply.status is ValuesStatus.CREATED and await self._retract_if_late(job, name):
+            return ValuesStatus.STALE
         return reply.status
+
+    async def _retract_if_late(self, job: ListedJob, name: str) -> bool:
+        """The job can end between the read of its record and the write. One with a copy has not."""
+        record = await self._store.get_job(self._service, job.caller, job.id)
+        if record is None or not record.is_finished:
+            return False
+        reply = await self._store.use_job_values(self._service, job.id, Retract(name=name))
+        return reply.status is ValuesStatus.STALE
 
     async def wake(self, job: ListedJob) -> bool:
         """See `wake_job`."""

@@ -10,6 +10,7 @@
 --   #last        when the last of its timers is due
 --   #woken       set if a copy was published, so that a timer remains
 --   #opened      the `JobRecord.opened_ms` of the work that the fields belong to
+--   #resumed     set once an attempt has used the values, so that the job's end will delete them
 --   #ended       set if the job has ended, and the hash remains only for its stale timers
 -- ARGS: the command, the size limit of the fields, the TTL.
 -- Returns: {a `ValuesStatus` or 'full', a flat list of fields, the copy or false}.
@@ -107,21 +108,21 @@ end
 local function open(opened_ms)
   if tonumber(get('#opened') or opened_ms) < opened_ms then
     delete_fields()
-    redis.call('HDEL', key, '#copy', '#names', '#suspended')
+    redis.call('HDEL', key, '#copy', '#names', '#suspended', '#resumed')
   end
   raise('#opened', opened_ms)
-  redis.call('HDEL', key, '#ended')
 end
 
 local function resume(resumption)
   open(resumption.opened_ms)
+  set('#resumed', '1')
   for name, text in pairs(resumption.fields) do
     local stored = get(name)
     if not stored or is_placeholder(stored) then
       set_field(name, text, stored)
     end
   end
-  redis.call('HDEL', key, '#copy', '#names', '#suspended')
+  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#ended')
 end
 
 local function reply_with_copy(status)
@@ -198,7 +199,7 @@ function apply.confirm(confirm)
 end
 
 local function expire_if_settled()
-  if get('#ended') and tonumber(get('#last') or 0) <= now + EARLY_TIMER_MS then
+  if get('#ended') and get_total_size() == 0 and tonumber(get('#last') or 0) <= now + EARLY_TIMER_MS then
     redis.call('PEXPIRE', key, SETTLED_TTL_MS)
     is_changed = false
   end
@@ -209,6 +210,21 @@ function apply.verify(verify)
     return redis.call('EXISTS', key) == 1 and 'ok' or 'missing'
   end
   expire_if_settled()
+  return 'stale'
+end
+
+-- If the value came in time, `finish` has deleted it, or has yet to follow the attempts that have used the values.
+function apply.retract(retract)
+  local text = get(retract.name)
+  if not text or get('#resumed') then
+    return 'ok'
+  end
+  set_field(retract.name, nil, text)
+  if get('#ended') then
+    expire_if_settled()
+  elseif get_total_size() == 0 then
+    redis.call('DEL', key)
+  end
   return 'stale'
 end
 
@@ -230,7 +246,7 @@ function apply.finish(finish)
     return 'ok'
   end
   delete_fields()
-  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#opened')
+  redis.call('HDEL', key, '#copy', '#names', '#suspended', '#opened', '#resumed')
   set('#run:' .. finish.run, format_int(ENDED_ATTEMPT))
   set('#ended', '1')
   expire_if_settled()

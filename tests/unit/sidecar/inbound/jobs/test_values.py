@@ -324,6 +324,21 @@ async def test_replay_has_a_signal_that_arrives_while_its_job_is_being_dead_lett
     assert await read(reviews, job_id) == DRAFT | {"reminder": None, "approval": True}
 
 
+async def test_signal_is_rejected_if_its_job_ends_just_before_the_write(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    hooks = await harness.start_client("reviews")
+    job_id = await start_waiting(reviews, front, "approval=1s")
+    attempt = await reviews.app.next_request()
+    assert await read(reviews, job_id) == DRAFT | {"approval": None}
+
+    with harness.faults.latency("store", 0.5, hooks):
+        signal = asyncio.create_task(put(hooks, job_id, "approval"))
+        await asyncio.sleep(0.1)
+        attempt.respond(200)
+
+        assert (await signal, list_hashes(harness)) == (410, [])
+
+
 async def test_job_that_fails_without_its_app_takes_its_values_along(harness: Harness) -> None:
     reviews, front = await start_pods(harness)
     job_id = await front.send("reviews", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
