@@ -364,7 +364,7 @@ class JobTracker:
             return turned_away
         leased_job = self._leased_jobs.setdefault((caller, request.id), job)
         if leased_job is not job:  # this process has another message of the same job
-            return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
+            return Attempt(request, _yield_to(leased_job, request))
         job.acquired_at = self._clock.monotonic()
         command = self._build_acquire(job, request)
         running = command.to_report()
@@ -584,7 +584,7 @@ class JobTracker:
         """
         leased_job = self._leased_jobs.get((job.message.sender.name, request.id))
         if leased_job is not None and leased_job is not job:
-            return RetryAfterDelay(request, DEFERRAL_SECONDS)
+            return _yield_to(leased_job, request)
         decision = reply.decision
         record = reply.record or JobRecord()  # the caller can write a record that only the store can decode
         if decision is StartDecision.START:
@@ -601,6 +601,8 @@ class JobTracker:
         if decision is StartDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
+        if record.lease_until_ms and _is_early_wake(request, record.attempt):
+            return RetryAfterDelay(request, delay_seconds=1)
         # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost.
         now_ms = self._clock.mesh_ms()
         is_behind_wait = record.get_state(now_ms) is JobState.WAITING
@@ -841,6 +843,17 @@ def _with_wait(report: Report, wait: Wait, timer: Request) -> Report:
         cause="",
         excused_failures=0,
     )
+
+
+def _is_early_wake(request: Request, leased_attempt: int) -> bool:
+    """Return whether a message follows the attempt that has the lease, which is therefore about to give it up."""
+    return request.durable_options.values is not None and request.attempt > leased_attempt
+
+
+def _yield_to(leased_job: TrackedJob, request: Request) -> RetryAfterDelay:
+    """Postpone a message because this process has another one of the same job."""
+    leased_request = leased_job.message.request if leased_job.attempt is None else leased_job.attempt.request
+    return RetryAfterDelay(request, 1 if _is_early_wake(request, leased_request.attempt) else DEFERRAL_SECONDS)
 
 
 def _get_recheck_seconds(record: JobRecord, now_ms: int) -> int:

@@ -102,6 +102,28 @@ async def test_signal_that_arrives_before_the_wait_ends_it(harness: Harness) -> 
     assert (await reviews.app.next_request()).received_at - attempt.received_at < 3
 
 
+@pytest.mark.parametrize("is_other_instance", [False, True], ids=["same instance", "other instance"])
+async def test_wake_that_overtakes_the_end_of_a_long_attempt_is_delayed_only_briefly(
+    harness: Harness, is_other_instance: bool
+) -> None:
+    reviews, front = await start_pods(harness)
+    hooks = await harness.start_client("reviews")
+    job_id = await front.send("reviews")
+    attempt = await reviews.app.next_request()
+    successor = reviews
+    if is_other_instance:
+        await reviews.api("POST /v1/self/pause", json={})
+        successor = await harness.start("reviews")
+    await asyncio.sleep(12)
+
+    with harness.faults.latency("store", 0.5, reviews):
+        await wait(attempt)
+    signalled_at = harness.now
+    assert await put(hooks, job_id, "approval") == 201
+
+    assert (await successor.app.next_request()).received_at - signalled_at < 2
+
+
 @pytest.mark.parametrize(
     ("name", "body", "status"),
     [
