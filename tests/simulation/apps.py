@@ -187,12 +187,12 @@ class Server:
 
     async def _wait_for_children(self, attempt: Attempt) -> None:
         for child in attempt.message.children:
-            if not await self._is_pending(child.id, headers={}):
+            headers = {} if child.parent else {"Meshq-Attempt-Id": attempt.attempt_id}
+            if not await self._is_pending(child.id, headers):
                 continue
             # The parent keeps its slot until its second poll.
             attempt.wait_started_at = min(attempt.wait_started_at, self._history.now)
             is_held = self._cluster.scenario.get_random(child.name, "held").random() < 0.5
-            headers = {} if child.parent else {"Meshq-Attempt-Id": attempt.attempt_id}
             while await self._is_pending(child.id, headers, is_held=is_held):
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         attempt.wait_ended_at = self._history.now

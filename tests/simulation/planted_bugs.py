@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Completion
 from meshq.core.http.messages import HttpResponse
+from meshq.core.jobs.values import ValuesStatus
 from meshq.core.protocol import topology
 from meshq.registry.embedded.functions import FunctionLibrary
 from meshq.registry.redis.scripts import build_library
@@ -81,11 +82,15 @@ def _keep_slot_after_429(admission: Admission, slot: Slot, release: Any = Admiss
     release(admission, slot)
 
 
-def _treat_timer_as_latest(_: object, inner: Serve, message: Message) -> Awaitable[Attempt]:
+async def _treat_timer_as_latest(suspension: Any, inner: Serve, message: Message) -> Attempt:
     request = message.request
-    return inner(
-        replace(message, request=replace(request, attempt=request.attempt + 9 * request.durable_options.waits))
-    )
+    record = await suspension._jobs.read_record(message)
+    attempt = max(request.attempt, record.next_attempt if record else 0)
+    return await inner(replace(message, request=replace(request, attempt=attempt)))
+
+
+async def _acknowledge(*_: object) -> ValuesStatus:
+    return ValuesStatus.CREATED
 
 
 async def _refuse(*_: object) -> bool:
@@ -93,13 +98,9 @@ async def _refuse(*_: object) -> bool:
 
 
 WAITS = Scenario.parse(seed=1, options="jobs,waits")
-WAKES = Scenario.parse(seed=1, options="jobs,wakes")
 PLANTED_BUGS = {
-    "wait deletes the values": _plant_in_lua(
-        invariants.saved_step_is_not_repeated,
-        WAITS,
-        correct="function apply.suspend(suspend, max_bytes)",
-        wrong="function apply.suspend(suspend, max_bytes) delete_fields()",
+    "step is not stored": PlantedBug(
+        invariants.saved_step_is_not_repeated, WAITS, f"{INBOUND}.jobs.values.JobValues.save", _acknowledge
     ),
     "leftover timer resumes its job": PlantedBug(
         invariants.waiting_job_resumes_only_with_a_cause,
@@ -118,14 +119,19 @@ PLANTED_BUGS = {
     ),
     "wake is delayed": PlantedBug(
         invariants.due_job_resumes_at_once,
-        WAKES,
+        WAITS,
         "meshq.core.protocol.topology.delay_routing_key",
         lambda seconds, queue, build=topology.delay_routing_key: build(seconds or 5, queue),
     ),
     "other instances do not find a job": PlantedBug(
         invariants.values_are_available, WAITS, f"{INBOUND}.jobs.values.JobValues.find", _skip
     ),
-    "no job can be woken": PlantedBug(invariants.wake_is_accepted, WAKES, f"{INBOUND}.jobs.values.wake_job", _refuse),
+    "no job can be woken": PlantedBug(
+        invariants.wake_is_accepted,
+        Scenario.parse(seed=1, options="jobs,wakes"),
+        f"{INBOUND}.jobs.values.wake_job",
+        _refuse,
+    ),
     "waiting job keeps its slot": PlantedBug(
         invariants.slots_and_permits_return,
         Scenario.parse(seed=1, options="waits"),
@@ -146,7 +152,7 @@ PLANTED_BUGS = {
     ),
     "start deletes early signals": _plant_in_lua(
         invariants.handler_reads_an_acknowledged_signal,
-        WAITS,
+        Scenario.parse(seed=1, options="jobs,waits,delay"),
         correct="tonumber(get('#fresh') or resumption.fresh_replay_ms)",
         wrong="tonumber(get('#fresh') or -1)",
     ),
