@@ -153,8 +153,8 @@ PLANTED_BUGS = {
     "start deletes early signals": _plant_in_lua(
         invariants.handler_reads_an_acknowledged_signal,
         Scenario.parse(seed=1, options="jobs,waits,delay"),
-        correct="tonumber(get('#fresh') or resumption.fresh_replay_ms)",
-        wrong="tonumber(get('#fresh') or -1)",
+        correct="open(resumption.opened_ms)",
+        wrong="open(resumption.opened_ms + 1)",
     ),
     "last write wins": _plant_in_lua(
         invariants.first_write_wins,
