@@ -20,7 +20,8 @@ START_SECONDS = 30
 async def deliver_duplicates(cluster: Cluster) -> None:
     """Return when the duplicates are due. One is the first submission of a job that a later one has started early."""
     keyed = [job for job in cluster.history.select("job") if job.has_idempotency_key and job.final_state == "succeeded"]
-    jobs = [job for job in keyed if job.timeout == NEVER and not (job.parent or job.version)]
+    nested = {child.name for message in cluster.history.messages.values() for child in message.children}
+    jobs = [job for job in keyed if job.timeout == NEVER and not (job.parent or job.version or job.name in nested)]
     jobs = cluster.scenario.get_random("late duplicates").sample(jobs, min(MAX_DUPLICATES, len(jobs)))
     reminder = Message(name="reminder", kind="job", seconds=0.05, has_idempotency_key=True)
     senders = await cluster.wait_for_ready("front")

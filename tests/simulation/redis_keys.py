@@ -4,11 +4,12 @@ from meshq.core.delivery.idempotency import DAY_SECONDS
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock
+from meshq_sidecar.api.jobs.sent_jobs import SIGNING_KEY_TTL_SECONDS
 from tests.simulation.cluster import Cluster
 from tests.support.harness.redis import copy_redis
 
 MAX_RETENTION_SECONDS = 31 * DAY_SECONDS
-"""Exceeds the longest retention time, which is that of an operator's pause."""
+"""Exceeds the retention time of an operator's pause, which is the longest except for that of a signing key."""
 
 
 async def record_keys(cluster: Cluster) -> None:
@@ -24,7 +25,10 @@ async def record_keys(cluster: Cluster) -> None:
     for _ in range(3):  # the sweeps see the expired leases, evict the instances, and delete them
         clock.advance(MAX_RETENTION_SECONDS)
         await control_plane.snapshot()
-    cluster.history.permanent_keys = _list_keys(redis)
+    late_keys = {key: members for key, members in _list_keys(redis).items() if ":signing:" not in key}
+    clock.advance(SIGNING_KEY_TTL_SECONDS)  # it outlasts the longest wait of a job
+    await control_plane.snapshot()
+    cluster.history.permanent_keys = late_keys | _list_keys(redis)
 
 
 def _list_keys(redis: EmbeddedRedis) -> dict[str, list[str]]:
