@@ -17,10 +17,10 @@ from typing import NamedTuple, Protocol
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http.messages import IDEMPOTENT_METHODS, HttpRequest, HttpResponse
-from meshq.core.http.streams import BodyStream
+from meshq.core.http.streams import BodyStream, StreamUndecidedError
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation, count_large_body_bytes
 from meshq.http.http1.request import CHUNKED, Limits, RequestHead
-from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, StreamUndecidedError, UpgradedConnection
+from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, UpgradedConnection
 from meshq.runtime.tasks import noop
 
 MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE = 64 * 1024

@@ -80,10 +80,6 @@ RejectionFilter = Callable[[HttpRequest, HttpResponse], HttpResponse]
 """Changes the error with which the server itself rejects a request's body. The request has only its head."""
 
 
-class StreamUndecidedError(Exception):
-    """A `StreamFilter` cannot decide yet. The server calls it again after `STREAM_DELAY_SECONDS`."""
-
-
 StreamFilter = Callable[[HttpRequest], bool]
 """Returns whether to stream a small body that is incomplete `STREAM_DELAY_SECONDS` after its head.
 

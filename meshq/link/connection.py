@@ -44,7 +44,7 @@ from meshq.core.http.messages import (
     RequestFailure,
     get_header,
 )
-from meshq.core.http.streams import BodyStream, StreamOutcome
+from meshq.core.http.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome, StreamUndecidedError
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.traffic.memory_budget import (
     BODY_COPIES_IN_MEMORY,
@@ -573,13 +573,18 @@ class Link(asyncio.Protocol):
             destination = _get_destination(exchange.request)  # a slow one must leave memory for the others
             if share.has_capacity(size, destination):
                 exchange.body_reservation = MemoryReservation(share, size, destination)
-            elif self._max_stream_body and self._stream_filter(exchange.request):
-                stream.is_whole = False
-                self._dispatch(exchange)
-                return
             else:
                 retry = partial(self._collect_request, exchange, stream)
-                share.call_when_available(size, partial(call_soon_if_open, self._loop, retry), destination)
+                try:
+                    should_stream = self._max_stream_body and self._stream_filter(exchange.request)
+                except StreamUndecidedError:
+                    self._loop.call_later(STREAM_DELAY_SECONDS, retry)
+                    return
+                if should_stream:
+                    stream.is_whole = False
+                    self._dispatch(exchange)
+                else:
+                    share.call_when_available(size, partial(call_soon_if_open, self._loop, retry), destination)
                 return
         parts: list[bytes] = []
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http.messages import HttpResponse, get_error_code, get_header
+from meshq.core.http.streams import StreamUndecidedError
 from meshq.core.jobs.ids import make_nonce
 from meshq.core.jobs.results import make_job_id
 from meshq.core.protocol.call import Call, JobOptions, get_server_wait_seconds, without_headers_and_body
@@ -26,7 +27,6 @@ from meshq.core.selectors import Address
 from meshq.core.traffic.memory_budget import MemoryReservation, count_large_body_bytes
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers, resolve_route
 from meshq.core.traffic.sinks import ExternalWorker
-from meshq.interfaces import StreamUndecidedError
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.calls.table import MAX_PENDING_CALLS
 from meshq.messaging.discovery.route_lookup import ServiceLoader

@@ -24,6 +24,10 @@ A small body that is written in several pieces arrives well within this time, an
 """
 
 
+class StreamUndecidedError(Exception):
+    """A server's stream filter cannot decide yet. The server calls it again after `STREAM_DELAY_SECONDS`."""
+
+
 class StreamOutcome(StrEnum):
     """How a stream has ended."""
 

@@ -34,7 +34,7 @@ from meshq.core.http.messages import (
 from meshq.core.protocol.call import CALL_PREFIX, Call, JobOptions, parse_call, parse_deadline_header, split_path
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
-from meshq.interfaces import HttpExchange, StreamUndecidedError
+from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.durable.events import PUBLISH_PREFIX
 from meshq.settings import Settings
@@ -190,7 +190,7 @@ class OutboundProxy:
             return request.method.decode("latin-1") not in IDEMPOTENT_METHODS and self.should_stream(
                 self._port, request
             )
-        except ProblemError, StreamUndecidedError:
+        except ProblemError:
             return False
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:

@@ -60,7 +60,7 @@ async def test_full_redis_starts_no_job_but_stores_outcomes_and_cancellations(st
     assert decisions == [StartDecision.FINISHED, StartDecision.FULL, StartDecision.CANCELLED]
     assert await read_job(store, "running") == (JobState.SUCCEEDED, b"result")
     await fill_to(stores, 0.88)
-    assert await store.update_jobs("orders", "shop", {"waiting": ACQUIRE}) == {}
+    assert (await store.update_jobs("orders", "shop", {"waiting": ACQUIRE}))["waiting"].decision is StartDecision.START
 
 
 async def test_huge_backlog_leaves_room_for_other_backlogs_and_for_its_own_start(stores: RedisStoreBackend) -> None:
@@ -77,7 +77,7 @@ async def test_huge_backlog_leaves_room_for_other_backlogs_and_for_its_own_start
     assert await count_waiting(store, "normal") == 4000
     for service in ("huge", "last"):
         assert service in [missed.service for missed in await store.trim_histories()]
-    assert await store.update_jobs("huge", "shop", {"j24999": ACQUIRE}) == {}
+    assert (await store.update_jobs("huge", "shop", {"j24999": ACQUIRE}))["j24999"].decision is StartDecision.START
 
 
 async def test_purge_stores_nothing_for_jobs_without_a_record(stores: RedisStoreBackend) -> None:

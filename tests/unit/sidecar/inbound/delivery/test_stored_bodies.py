@@ -452,7 +452,8 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     orders.app.respond_with(200, RESULT)
     shop.app.respond_with(204, after=0.1)
 
-    polled = await shop.send("orders", headers={"Idempotency-Key": "1"})
+    polled = await shop.send("orders")
+    await shop.send("orders", headers={"Idempotency-Key": "1"})
     await shop.send("orders", headers={"Meshq-Callback": "/done"})
     waited = await shop.call("orders", "POST /", headers={"Prefer": "respond-async, wait=5"})
 
@@ -462,10 +463,11 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     repeated = await shop.send("orders", headers={"Idempotency-Key": "1"})
     assert (await shop.result(repeated)).body == RESULT
     await orders.stop()
-    assert len(objects(store)) == 3
+    assert len(objects(store)) == 4
     await asyncio.sleep(21)
     assert (await shop.result(polled)).status == 410
-    assert len(objects(store)) == 2  # the caller deletes the callback's object, and leaves the others to the sweep
+    assert (await shop.result(repeated)).body == RESULT  # a key keeps the result for its duplicates
+    assert len(objects(store)) == 3  # the caller deletes the callback's object, and leaves the others to the sweep
 
 
 async def test_result_survives_the_retry_and_replay_of_its_callback(harness: Harness, store: Path) -> None:

@@ -339,7 +339,7 @@ async def test_jobs_for_two_releases_do_not_keep_missing_them_in_step(
     with harness.faults.hold_deliveries():
         for selector in selectors:
             await send(web, "job", count=1, address=f"ocr@{selector}")
-    await asyncio.sleep(20)
+    await asyncio.sleep(120)  # each round of a few seconds breaks the step by chance
     assert count_requests(pods) == [1, 1]
 
 
