@@ -11,6 +11,7 @@ from collections.abc import Awaitable
 from msgspec.structs import replace
 
 from meshq.core.http.messages import HttpResponse
+from meshq.core.jobs.levels import get_lowest_level
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination, work_destination
@@ -105,7 +106,7 @@ class MirrorJob:
             body=encode(copy),
             message_id=copy.id,
             kind="call",
-            priority=message.priority,
+            priority=get_lowest_level(message.priority),  # a copy takes no tenant's place
         )
         outcome = await sender.publisher.publish_once(publication)
         _count_outcome(sender, is_sent=outcome is PublishOutcome.CONFIRMED)

@@ -26,6 +26,7 @@ from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.jobs.levels import find_tenant
 from meshq.core.names import InvalidNameError, format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
@@ -46,6 +47,7 @@ from meshq.interfaces import (
 from meshq.messaging.durable.body_store import BodyStore
 from meshq.messaging.durable.dead_letters import decode_dead_letter
 from meshq.messaging.handler import Handler
+from meshq.messaging.jobs.tenants import TenantLevels
 from meshq.messaging.message import Acceptance
 
 logger = logging.getLogger(__name__)
@@ -145,6 +147,7 @@ class DeadLetterManager:
         """Whether this process has the operator's broker user. If so, the services have their own users too."""
         self._bodies = DeadLetterBodies(body_store or BodyStore(), has_operator_user=self._has_operator_user)
         self._jobs = DeadLetterJobs(store, verifies_senders=self._has_operator_user)
+        self._tenant_levels = TenantLevels(broker, clock)
         self._lock = asyncio.Lock()
 
     async def list_summaries(
@@ -319,18 +322,31 @@ class DeadLetterManager:
         dry_run: bool,
         force: bool = False,
     ) -> ChangeResult:
+        try:
+            snapshot = await self._get_snapshot()
+        except UnavailableError:  # a replay needs no registry
+            snapshot = EMPTY_SNAPSHOT
         replayer = DeadLetterReplayer(
             broker=self._broker,
             clock=self._clock,
             publish=self._publish,
             list_queues=self._list_queues,
             plan_action=plan_action,
+            assign_level=partial(self._assign_level, snapshot),
             bodies=self._bodies,
             jobs=self._jobs,
             dry_run=dry_run,
             force=force,
         )
         return await self._apply_change(topic, selection, replayer.replay, dry_run)
+
+    def _assign_level(self, snapshot: Snapshot, dead_letter: DeadLetterEntry, queue: str) -> int | None:
+        name = parse_queue_name(queue)
+        if dead_letter.request is None or name is None or name.topic is None or name.kind != "work":
+            return None
+        limits = snapshot.get_policy(names.parse_topic(name.topic)[0]).limits
+        labels = dead_letter.request.durable_options.labels
+        return self._tenant_levels.assign(find_tenant(limits, name.topic, labels, priority=None))
 
     async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
         async def drop_all(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:

@@ -45,6 +45,7 @@ class DeadLetterReplayer:
         publish: Publishes a message with a confirm, like `DurableSender.send`.
         list_queues: Returns all queues of the broker.
         plan_action: `plan_replay` or `plan_return`, bound to the request's options.
+        assign_level: Returns the AMQP priority of a dead letter's replay to a queue.
         bodies: Copies the stored bodies that a receiver may not read.
         jobs: Reopens the records of replayed jobs.
         dry_run: Report the expected outcomes without publishing or deleting anything.
@@ -56,6 +57,7 @@ class DeadLetterReplayer:
     publish: Handler[Publication, Acceptance]
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
     plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
+    assign_level: Callable[[DeadLetterEntry, str], int | None]
     bodies: DeadLetterBodies
     jobs: DeadLetterJobs
     dry_run: bool
@@ -166,6 +168,7 @@ class DeadLetterReplayer:
             message_id=plan.dead_letter.id,
             kind=action.kind,
             reply_to=action.reply_to,
+            priority=self.assign_level(plan.dead_letter, action.queue),
         )
         if action.encoded_properties is not None:
             # A native AMQP message is returned with its original properties, instead of those that meshq sets.

@@ -2,8 +2,9 @@
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 
 from meshq.core.errors import Code, Problem
@@ -22,6 +23,9 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_BACKLOG_LIMIT = 100_000
 """Maximum number of waiting messages per queue, unless the service's route policy sets another limit."""
+FEW_RECENT_JOBS = 32
+TENANT_RESERVE = 0.1
+"""A tenant with fewer than `FEW_RECENT_JOBS` is accepted until the backlog is this share above its limit."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
 """Number of consecutive polls without a message sent to a queue, after which its length is no longer polled."""
@@ -29,6 +33,28 @@ MAX_TRACKED_QUEUES = 1000
 STATS_TIMEOUT_SECONDS = 10.0
 MAX_REPORTS_PER_SECOND = 100
 """Paces the reads of overflow reports. Every caller reads every other's, so their cost would otherwise be quadratic."""
+
+
+@dataclass(slots=True)
+class _Growth:
+    """Estimates the jobs that busy tenants have added to a backlog since its last reading, which can be many seconds old."""
+
+    reading: int | None = None
+    sent_count: int = 0
+    waiting_share: float = 0.0
+    """How many of the jobs that were sent between the last two readings have stayed in the backlog."""
+
+    def update(self, reading: int) -> None:
+        if reading == self.reading:
+            return
+        if self.reading is not None and (self.sent_count or reading < self.reading / 2):
+            self.waiting_share = min(1.0, max(0.0, (reading - self.reading) / (self.sent_count or 1)))
+        self.reading = reading
+        self.sent_count = 0
+
+    @property
+    def unread_count(self) -> int:
+        return int(self.waiting_share * self.sent_count)
 
 
 @dataclass(slots=True)
@@ -40,6 +66,7 @@ class _QueueDepth:
     limited_count: int = 0
     """The jobs that have left this queue to wait for a limit."""
     idle_polls: int = 0
+    growth: _Growth = field(default_factory=_Growth)
 
 
 class BacklogLimiter:
@@ -63,14 +90,17 @@ class BacklogLimiter:
         self._full_backlogs: list[FullBacklog] = []
         self._has_sent_durable_message = asyncio.Event()
 
-    def __call__(self, service: str, queue: str) -> Problem | None:
-        """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None."""
+    def __call__(self, service: str, queue: str, recent_count: int | None = None) -> Problem | None:
+        """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None.
+
+        `recent_count` is the number of jobs that a job's tenant has recently sent, if it has a tenant.
+        """
         if not is_call_queue(queue):
             self._has_sent_durable_message.set()
             for backlog in self._full_backlogs:
                 if backlog.service == service and not backlog.event_pattern:
                     return Problem(Code.OVERLOADED, f"{format_service(service)} has {backlog.description}")
-        return self._check_length(service, queue)
+        return self._check_length(service, queue, recent_count)
 
     def check_subscribers(self, event_topic: str) -> Problem | None:
         """Return an `overloaded` error if a subscriber of `event_topic` has a full backlog, otherwise None."""
@@ -84,7 +114,7 @@ class BacklogLimiter:
                 return Problem(Code.OVERLOADED, detail)
         return None
 
-    def _check_length(self, service: str, queue: str) -> Problem | None:
+    def _check_length(self, service: str, queue: str, recent_count: int | None) -> Problem | None:
         depth = self._queue_depths.get(queue)
         if depth is None:
             if len(self._queue_depths) < MAX_TRACKED_QUEUES:
@@ -98,7 +128,12 @@ class BacklogLimiter:
             return None
         policy = self._snapshot_source.snapshot.policies.get(service)
         limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
-        if waiting_count < limit:
+        is_busy_tenant = recent_count is not None and recent_count >= FEW_RECENT_JOBS
+        if is_busy_tenant:  # or a fast import would pass the limit, and use up the reserve
+            waiting_count += depth.growth.unread_count
+        reserve = 0 if recent_count is None or is_busy_tenant else math.ceil(TENANT_RESERVE * limit)
+        if waiting_count < limit + reserve:
+            depth.growth.sent_count += is_busy_tenant
             return None
         return Problem(
             Code.OVERLOADED, f"{waiting_count} messages are already waiting in {queue}; the limit is {limit}"
@@ -156,6 +191,7 @@ class BacklogLimiter:
         for queue, depth in self._queue_depths.items():
             report = reports.get(depth.service) or {}
             depth.limited_count = report.get(queue) or 0
+            depth.growth.update((depth.ready_count or 0) + depth.limited_count)
 
     async def watch_overflows(self) -> None:
         """Read the other callers' overflows, but only for the services for which calls are known to wait."""

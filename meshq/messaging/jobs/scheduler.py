@@ -18,6 +18,7 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.ids import make_nonce
+from meshq.core.jobs.levels import find_tenant
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.results import make_job_id
 from meshq.core.jobs.schedules import Schedule
@@ -35,6 +36,7 @@ from meshq.messaging.discovery.activator import Activator
 from meshq.messaging.durable.layers import publish
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.jobs.history_writer import JobWriter
+from meshq.messaging.jobs.tenants import TenantLevels
 from meshq.messaging.message import Acceptance, DurableMessage, OutboundCall, build_job_request
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.cron import iter_due_times
@@ -128,6 +130,7 @@ class Scheduler:
         self._durable_sender = DurableSender(Publisher(broker, clock))
         self._activator = Activator(registry, clock, self._tasks)
         self._job_writer = JobWriter(store)
+        self._tenant_levels = TenantLevels(broker, clock)
         self._snapshot = EMPTY_SNAPSHOT
         # Both are keyed by the cursor's name.
         self._states: dict[str, _ScheduleState] = {}
@@ -271,7 +274,9 @@ class Scheduler:
         route = _find_route(call, self._snapshot)
         request = self._build_request(call, route, due_ms)
         destination = work_destination(route.topic, ordering_key="")
-        job = DurableMessage(request=request, topic=route.topic, destination=destination, priority=None, stream=None)
+        limits = self._snapshot.get_policy(service).limits
+        level = self._tenant_levels.assign(find_tenant(limits, route.topic, request.durable_options.labels, None))
+        job = DurableMessage(request=request, topic=route.topic, destination=destination, priority=level, stream=None)
         if await publish(self._durable_sender, job) is Acceptance.UNROUTABLE:
             raise ProblemError(explain_unroutable(call.address, self._snapshot, durable=True))
         state.cursor = msgspec.structs.replace(state.cursor, last_due_ms=due_ms, last_job_id=request.id)

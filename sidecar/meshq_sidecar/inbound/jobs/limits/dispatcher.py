@@ -14,6 +14,7 @@ from secrets import token_hex
 
 from msgspec.structs import replace
 
+from meshq.core.jobs.levels import WAKE_PRIORITY
 from meshq.core.jobs.limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction, Refusal
 from meshq.core.jobs.updates import JobUpdate
 from meshq.core.protocol.topology import parse_queue_name
@@ -26,7 +27,7 @@ from meshq_sidecar.inbound.delivery.message import Serve
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
 from meshq_sidecar.inbound.jobs.limits.lanes import Lane, Lanes, LimitedJob
 from meshq_sidecar.inbound.jobs.limits.queue import HeldQueue, Move
-from meshq_sidecar.inbound.jobs.limits.sorter import WAKE_PRIORITY, BacklogSorter
+from meshq_sidecar.inbound.jobs.limits.sorter import BacklogSorter
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class JobDispatcher:
         self._last_wake_at = -math.inf
         self._change_event = asyncio.Event()
         self._queue = HeldQueue(context, source, self.lanes, self._change_event.set)
-        self.sorter = BacklogSorter(context, self._queue, hold, self._change_event.set)
+        self.sorter = BacklogSorter(context, self.lanes, self._queue, hold, self._change_event.set)
 
     async def close(self) -> None:
         try:

@@ -9,8 +9,9 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from meshq.core.jobs.labels import split_labels
-from meshq.core.jobs.limits import Allowance, JobLimit, find_allowances
+from meshq.core.jobs.limits import Allowance, JobLimit, find_allowances, get_depth
 from meshq.core.jobs.updates import Defer
+from meshq.core.protocol.message import Request
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.jobs.limits.turns import Group, Turns
 
@@ -134,15 +135,26 @@ class Lanes:
         for job in jobs:
             self.add(job)
 
-    def add(self, job: LimitedJob) -> Lane:
-        values = split_labels(job.labels)
-        limits = () if job.is_exempt else self.limits
-        key = LaneKey(
-            allowances=tuple(find_allowances(limits, job.path, job.labels)),
-            depth=job.depth,
+    def find_long_lane(self, request: Request, queue: str) -> Lane | None:
+        """Return the lane that a job would join, if it is long."""
+        labels = request.durable_options.labels
+        lane = self._lanes.get(self._build_key(self.limits, request.target, labels, get_depth(request), queue))
+        return lane if lane is not None and self._is_long(lane) else None
+
+    def _is_long(self, lane: Lane) -> bool:
+        return len(lane.jobs) > self.job_count / len(self._lanes) / 2
+
+    def _build_key(self, limits: tuple[JobLimit, ...], path: bytes, labels: str, depth: int, queue: str) -> LaneKey:
+        values = split_labels(labels)
+        return LaneKey(
+            allowances=tuple(find_allowances(limits, path, labels)),
+            depth=depth,
             tenant=tuple([values.get(limit.label, "") for limit in self.limits]),
-            queue=job.queue,
+            queue=queue,
         )
+
+    def add(self, job: LimitedJob) -> Lane:
+        key = self._build_key(() if job.is_exempt else self.limits, job.path, job.labels, job.depth, job.queue)
         job.lane = self._lanes.get(key) or self._add_lane(key, job)
         insort(job.lane.jobs, job, key=_get_rank)
         self._jobs_by_digest[job.digest] = job
@@ -195,10 +207,10 @@ class Lanes:
         a long one, so that every tenant has jobs at hand, in whatever order they were sent.
         """
         assert new_job.lane is not None
-        average_length = self.job_count / len(self._lanes)
-        if len(new_job.lane.jobs) > average_length / 2:
+        if self._is_long(new_job.lane):
             last_job = new_job.lane.jobs[-1]
             return last_job if last_job.rank.negated_priority > new_job.rank.negated_priority else new_job
+        average_length = self.job_count / len(self._lanes)
         while len((lane := next(iter(self))).jobs) < average_length:
             self._lanes.move_to_end(lane.key)  # so that the next search need not pass it again
         return lane.jobs[-1]

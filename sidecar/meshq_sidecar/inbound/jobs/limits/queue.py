@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from meshq.core.jobs.levels import get_plain_priority
 from meshq.core.jobs.limits import get_depth
 from meshq.core.jobs.updates import Read
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery, StoreUnavailableError
@@ -199,7 +199,7 @@ class HeldQueue:
             labels=options.labels,
             is_exempt=not request.is_job,
             depth=get_depth(request),
-            rank=Rank(-(held.priority or NORMAL_PRIORITY), options.accepted_ms, next(self._arrivals)),
+            rank=Rank(-get_plain_priority(held.priority), options.accepted_ms, next(self._arrivals)),
             deadline_ms=request.deadline_ms,
             deferral=build_deferral(request, held.queue, limit="") if message.reply_to else None,
         )

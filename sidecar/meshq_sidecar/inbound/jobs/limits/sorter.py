@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from meshq.core.jobs.levels import HALF_LIFE_SECONDS, WAKE_PRIORITY, get_lowest_level
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import PRIORITIES
 from meshq.interfaces import Delivery
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
@@ -20,10 +20,10 @@ from meshq_sidecar.inbound.delivery.decode import DecodedRequest, build_message,
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle, SettledMessages
 from meshq_sidecar.inbound.delivery.message import Message, Serve
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
+from meshq_sidecar.inbound.jobs.limits.lanes import Lanes
 from meshq_sidecar.inbound.jobs.limits.queue import PREFETCH, HeldQueue
 from meshq_sidecar.inbound.jobs.limits.window import MAX_WINDOW, MIN_WINDOW, WAKE_WINDOW_SECONDS, WakeWindow
 
-WAKE_PRIORITY = PRIORITIES[b"high"]
 SORT_INTERVAL_SECONDS = 1.0
 """Half of the 2 s within which a job starts once it can."""
 FETCH_SECONDS = 0.1
@@ -46,6 +46,8 @@ class _WorkQueue:
 class _Batch:
     size: int
     max_kept_count: int
+    leaves_backlog: bool
+    """Whether the lanes have no room for some of the queue's jobs."""
     received_count: int = 0
     kept_count: int = 0
     """The woken jobs that stay in the work queue."""
@@ -61,17 +63,19 @@ class BacklogSorter:
 
     Args:
         context: The sidecar's inbound side.
+        lanes: The held jobs.
         held_queue: Knows its room, and which wakes have not reached their work queue yet.
         hold: Moves a job to the held queue, or otherwise settles it.
         on_room: Called when a full window has room again.
     """
 
     def __init__(
-        self, context: InboundContext, held_queue: HeldQueue, hold: Serve, on_room: Callable[[], None]
+        self, context: InboundContext, lanes: Lanes, held_queue: HeldQueue, hold: Serve, on_room: Callable[[], None]
     ) -> None:
         self._context = context
         self._clock = context.clock
         self._memory = context.admission.sorting_memory
+        self._lanes = lanes
         self._held_queue = held_queue
         self._hold = hold
         self._on_room = on_room
@@ -160,7 +164,7 @@ class BacklogSorter:
             self._on_room()
 
     async def _sort(self, queue: _WorkQueue, ready_count: int, arrived_count: int) -> None:
-        """Sort one batch. Woken jobs have high priority, so it includes all of them."""
+        """Sort one batch. Woken jobs have the highest priority, so it includes all of them."""
         slot_count = self._context.policy.count_ready_slots(queue.source.topic)
         # Without Redis, the dispatcher's term is about to end.
         if slot_count is None or not ready_count:
@@ -174,7 +178,7 @@ class BacklogSorter:
         size = min(ready_count, max_kept_count + PREFETCH, self._memory.max_prefetch, room)
         if size <= 0:
             return
-        batch = _Batch(size=size, max_kept_count=max_kept_count)
+        batch = _Batch(size=size, max_kept_count=max_kept_count, leaves_backlog=room < ready_count)
         on_delivery = partial(self._on_delivery, queue.source, batch)
         subscription = self._context.broker.subscribe(queue.source.queue, size, on_delivery)
         try:
@@ -221,15 +225,32 @@ class BacklogSorter:
         delivery = message.handle.delivery
         try:
             await batch.unsubscribed_event.wait()  # or the broker would replace each settled message
-            if not must_return:
+            if must_return:
+                if batch.is_republishing or not settlement.try_requeue(message):
+                    batch.is_republishing = True
+                    await self._republish(message, delivery.priority)
+            elif batch.leaves_backlog and self._has_unearned_level(message):
+                await self._republish(message, get_lowest_level(delivery.priority))
+            else:
                 await self._hold(message)
-            elif batch.is_republishing or not settlement.try_requeue(message):
-                batch.is_republishing = True
-                await settlement.republish(
-                    message, message.request, queue=message.source.queue, priority=delivery.priority
-                )
-                delivery.ack()
         except asyncio.CancelledError:
             delivery.requeue()
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             settlement.dead_letter_undecodable(delivery, message.source, error, message)
+
+    async def _republish(self, message: Message, priority: int | None) -> None:
+        settlement = self._context.settlement
+        await settlement.republish(message, message.request, queue=message.source.queue, priority=priority)
+        message.handle.delivery.ack()
+
+    def _has_unearned_level(self, message: Message) -> bool:
+        """Return whether a job's sender has forgotten jobs of its tenant that still wait.
+
+        A steady stream of such jobs would keep the lanes full, and starve the lower levels.
+        """
+        level = message.handle.delivery.priority
+        if level == get_lowest_level(level):
+            return False
+        lane = self._lanes.find_long_lane(message.request, message.handle.delivery.queue)
+        age_seconds = (self._clock.mesh_ms() - message.request.durable_options.accepted_ms) / 1000
+        return lane is not None and self._clock.monotonic() - age_seconds > lane.created_at + HALF_LIFE_SECONDS
