@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from meshq.core.jobs import levels
 from meshq.interfaces import PrioritySupport
 from meshq_sidecar.inbound.jobs.limits import queue as held_queue
+from meshq_sidecar.inbound.jobs.limits import sorter
 from tests.support.harness import Harness, Pod
 
 pytestmark = pytest.mark.slow
@@ -72,13 +74,17 @@ async def test_replay_passes_a_backlog(harness: Harness) -> None:
     assert b"small" in await list_next_starts(harness, ocr, 10)
 
 
-async def test_steady_overload_does_not_starve_the_end_of_a_burst(harness: Harness) -> None:
-    shop, ocr = await start(harness, seconds=20)
+async def test_steady_overload_does_not_starve_the_end_of_a_burst(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (levels, sorter):
+        monkeypatch.setattr(module, "HALF_LIFE_SECONDS", 30)
+    shop, ocr = await start(harness)
     await try_send(shop, "burst", 60)
 
     for _ in range(200):  # as fast as the app, but so slowly that its jobs keep a higher level
         await try_send(shop, "steady")
-        await asyncio.sleep(20)
+        await asyncio.sleep(2)
 
     bodies = [request.body for request in ocr.app.requests]
     assert bodies.count(b"burst") == 60
