@@ -276,11 +276,11 @@ PLANTED_BUGS = {
         f"{INBOUND}.jobs.limits.sorter.BacklogSorter._sort",
         _skip,
     ),
-    "a backlog gets one turn in six": PlantedBug(
+    "one tenant's turns are longer": PlantedBug(
         invariants.backlog_gets_its_share_of_turns,
         Scenario.parse(seed=0, options="tenant-backlog"),
         f"{INBOUND}.jobs.limits.dispatcher.JobDispatcher._size_turn",
-        lambda _, lane: 5 if lane.key.tenant == ("rival",) else 1,
+        lambda _, lane: 7 if lane.key.tenant == ("rival",) else 1,
     ),
     "jobs run one at a time": PlantedBug(
         invariants.free_capacity_is_used,

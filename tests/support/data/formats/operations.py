@@ -19,6 +19,7 @@ from meshq.core.jobs.output import OutputPosition
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Accept, Acquire, Cancel, Defer, Replace, Report
+from meshq.core.jobs.values import Load, Verify
 from meshq.core.protocol.message import Record, Uniqueness
 from meshq.core.registry.capture import CaptureTable, PortEndpoints
 from meshq.core.registry.load_reports import LoadReport
@@ -27,12 +28,14 @@ from meshq.core.registry.request_stats import CaptureKey, InboundKey, NoReplyKey
 from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import Publication, Store
 from meshq.messaging.jobs.scheduler import Cursor
+from meshq.messaging.jobs.wake import decode_request
 from meshq_sidecar.inbound.jobs.checkpoints import JobCheckpoint
 from meshq_sidecar.inbound.ordering.retries import _RetryRecord
 from tests.support.harness import Harness
 
 START_MS = 1_700_000_000_000
 CAPTURE_TABLE_NAME = "meshq-capture-3f2a9c1b7d40_retail"
+DELEGATION_NAME = f"delegation:{'0a' * 16}"
 STORED_TYPES = (
     Record,
     Publication,
@@ -181,10 +184,15 @@ async def read_values(harness: Harness, job_ids: Iterable[str]) -> dict[str, Any
     catalog = snapshot.services["catalog"]
     (subscriptions,) = await registry.subscriptions.list_subscriptions(["catalog"])
     output = await store.read_job_output("catalog", "shop", "emitting", OutputPosition())
+    suspended = await store.use_job_values("catalog", "suspended", Load())
     return {
         "job records": {job_id: await store.get_job("catalog", "shop", job_id) for job_id in job_ids},
         "checkpoint": msgspec.msgpack.decode(await store.get_job_checkpoint("catalog", "m1"), type=JobCheckpoint),
         "output": output and [entry.json.decode() for entry in output.entries],
+        "job values": suspended.fields,
+        "job copy": suspended.copy and decode_request("catalog", suspended.copy),
+        "earlier timer": (await store.use_job_values("catalog", "suspended", Verify(run="run:0", attempt=1))).status,
+        "delegation": await store.get_delegation("catalog", "shop", DELEGATION_NAME),
         "retry record": msgspec.msgpack.decode(await store.get_value("retry-record"), type=_RetryRecord),
         "cursor": msgspec.json.decode(await store.get_value("cursor"), type=Cursor),
         "offset": await store.get_offset("offset"),

@@ -15,11 +15,13 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from meshq.broker.spool.disk import DiskSpool
+from meshq.core.jobs.delegations import Delegation
 from meshq.core.jobs.limits import JobLimit
 from meshq.core.jobs.output import OutputBatch
 from meshq.core.jobs.record import JobRecord, JobState
 from meshq.core.jobs.schedules import Schedule
 from meshq.core.jobs.updates import Report
+from meshq.core.jobs.values import Confirm, Resumption, Suspend, ValuesStatus
 from meshq.core.names import parse_version
 from meshq.core.protocol.blobs import BlobRef
 from meshq.core.protocol.cause import Cause
@@ -49,6 +51,7 @@ from meshq.core.subscriptions.model import EventPattern, ExternalSource, Subscri
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Publication
 from meshq.messaging.jobs.scheduler import Cursor
+from meshq.messaging.jobs.wake import decode_request, encode_copy
 from meshq_sidecar.inbound.jobs.checkpoints import JobCheckpoint
 from meshq_sidecar.inbound.ordering.retries import _RetryRecord
 from tests.support.data.formats import operations
@@ -383,6 +386,7 @@ CURRENT_VERSIONS = {
     "catalog": CurrentVersionRecord(revision=5, major=1, workload="deployment/catalog", scaled_to_zero=True),
     "search": CurrentVersionRecord(revision=6, major=1, pinned=True),
 }
+DELEGATION = Delegation(state="requested", started_ms=NOW_MS - 3, roots={"parent": "root"})
 RETRY_BUCKET = RetryBucket(due_ms=NOW_MS + 600_000, topic="catalog.v1", queue="meshq.catalog.v1.work")
 
 
@@ -441,6 +445,13 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
         await store.update_jobs("catalog", "shop", {"emitting": running})
         batch = OutputBatch([('"a"', str(attempt))], key=str(attempt), acquired_ms=attempt, fresh_replay_ms=NOW_MS)
         await store.append_job_output("catalog", "shop", "emitting", batch)
+    resumption = Resumption(fields={"draft": "[1]"}, opened_ms=NOW_MS)
+    copy = encode_copy(SMALL_JOB.with_delivery(waits=1), "meshq.catalog.v1.work", reply_to="shop.results", priority=14)
+    suspend = Suspend(resumption=resumption, run="run:0", attempt=2, timeouts_ms={"approval": 600_000}, copy=copy)
+    suspended = await store.use_job_values("catalog", "suspended", suspend)
+    confirm = Confirm(run="run:0", attempt=2, due_ms=NOW_MS + 600_000, placeholders={})
+    await store.use_job_values("catalog", "suspended", confirm)
+    await store.put_delegation("catalog", "shop", operations.DELEGATION_NAME, DELEGATION)
     await store.put_value("retry-record", encode_record(RETRY_RECORD), ttl_seconds=600)
     await store.put_value("cursor", msgspec.json.encode(CURSOR), ttl_seconds=600)
     await store.put_offset("offset", 17)
@@ -461,6 +472,10 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
         "job records": records | {state: {"state": state} for state in records_by_state},
         "checkpoint": CHECKPOINT,
         "output": ['{"part":"a","data":1}', '{"part":"a","reset":true}', '{"part":"a","data":2}'],
+        "job values": suspended.fields,
+        "job copy": decode_request("catalog", copy),
+        "earlier timer": ValuesStatus.STALE,
+        "delegation": DELEGATION,
         "retry record": RETRY_RECORD,
         "cursor": CURSOR,
         "offset": 17,
