@@ -33,6 +33,7 @@ from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import (
     CLIENT_AFFINITY,
+    COOKIE_PREFIX,
     LINK_PATTERN,
     MAX_BACKLOG_LIMIT,
     MAX_TRAFFIC_WEIGHT,
@@ -74,7 +75,9 @@ _UNFORWARDED_HEADERS_PATTERN = re.sub(
 )
 
 
-def _parse_sticky_header(text: str) -> str:
+def _parse_sticky(text: str) -> str:
+    if text.startswith(COOKIE_PREFIX):
+        return text.replace(" ", "")
     name = text.removeprefix("header:").strip().lower()
     if name == "meshq-key":
         raise ValueError("calls with the same Meshq-Key go to the same version anyway: use an application header")
@@ -89,7 +92,10 @@ def _parse_header_name(text: str) -> str:
 
 
 def _parse_affinity(text: str) -> str:
-    return text if text == CLIENT_AFFINITY else f"header:{_parse_sticky_header(text)}"
+    if text == CLIENT_AFFINITY:
+        return text
+    source = _parse_sticky(text)
+    return source if source.startswith(COOKIE_PREFIX) else f"header:{source}"
 
 
 def _check_weights(weights: dict[int, int]) -> dict[int, int]:
@@ -140,19 +146,22 @@ Weights = Annotated[
     with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
 _TOKEN_PATTERN = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
-_HEADER_PATTERN = f"header: ?{_TOKEN_PATTERN}"
+_HEADER_OR_COOKIE_PATTERN = f"(?:header|cookie): ?{_TOKEN_PATTERN}"
 _FORWARDED_HEADER_SCHEMA = with_schema(
     **{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}
 )
-StickyHeader = Annotated[
+Sticky = Annotated[
     str,
-    matching_pattern(_HEADER_PATTERN, "of the form header:X-User"),
-    AfterValidator(_parse_sticky_header),
+    matching_pattern(_HEADER_OR_COOKIE_PATTERN, "of the form header:X-User or cookie:session"),
+    AfterValidator(_parse_sticky),
     _FORWARDED_HEADER_SCHEMA,
 ]
 Affinity = Annotated[
     str,
-    matching_pattern(f"(?:{CLIENT_AFFINITY}|{_HEADER_PATTERN})", "client, or of the form header:X-Session"),
+    matching_pattern(
+        f"(?:{CLIENT_AFFINITY}|{_HEADER_OR_COOKIE_PATTERN})",
+        "client, or of the form header:X-Session or cookie:session",
+    ),
     AfterValidator(_parse_affinity),
     _FORWARDED_HEADER_SCHEMA,
 ]
@@ -436,13 +445,13 @@ class RoutePolicy(StrictModel):
 
     Instances that match both subsets or neither count toward the one with the larger weight.
     """
-    sticky: StickyHeader | None = None
-    """Sticky routing: `header:X-User` sends all requests with the same value of that header to the same version."""
+    sticky: Sticky | None = None
+    """Sticky routing: all requests with the same value of `header:X-User` or `cookie:session` go to the same version."""
     affinity: Affinity | None = None
     """Session affinity for request-reply calls, which keeps each session on one instance.
 
-    With `client`, a session is a calling instance or, at the gateway, a client address. With `header:X-Session`, it is a
-    value of that header.
+    With `client`, a session is a calling instance or, at the gateway, a client address. With `header:X-Session` or
+    `cookie:session`, it is a value of that header or cookie.
     """
     outlier_detection: Annotated[bool, Field(strict=True)] | None = None
     """Whether callers temporarily eject an instance that fails much more often than the others. Default: true."""

@@ -12,6 +12,7 @@ from meshq.core.names import format_service, get_namespace
 from meshq.core.parsing.retry_syntax import normalize_retry
 from meshq.core.parsing.units import format_duration_ms, format_timestamp, normalize_duration, parse_timestamp
 from meshq.core.registry.route_policy import (
+    COOKIE_PREFIX,
     STORED_FIELDS,
     Deprecation,
     Policy,
@@ -46,7 +47,7 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
     if policy.split:
         result["split"] = [_subset_as_json(subset) for subset in policy.split]
     if policy.sticky:
-        result["sticky"] = f"header:{policy.sticky}"
+        result["sticky"] = policy.sticky if policy.sticky.startswith(COOKIE_PREFIX) else f"header:{policy.sticky}"
     if policy.affinity:
         result["affinity"] = policy.affinity
     if not policy.outlier_detection:

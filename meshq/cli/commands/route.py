@@ -145,15 +145,18 @@ FileOption = Annotated[
 ReplaceOption = Annotated[
     bool, typer.Option("--replace", help="Remove the keys that this command does not set, except for `allow`.")
 ]
-StickyHeaderOption = Annotated[
+StickyOption = Annotated[
     str | None,
-    typer.Option(metavar="header:NAME", help="Route calls with the same value of this header to one version."),
+    typer.Option(
+        metavar="header:NAME|cookie:NAME",
+        help="Route calls and jobs with the same value of this header or cookie to one version.",
+    ),
 ]
 AffinityOption = Annotated[
     str | None,
     typer.Option(
-        metavar="client|header:NAME",
-        help="Session affinity: keep each client, or each value of a header such as header:X-Session, on one instance.",
+        metavar="client|header:NAME|cookie:NAME",
+        help="Session affinity: keep each client, or each value of a header or a cookie, on one instance.",
     ),
 ]
 OutlierDetectionOption = Annotated[
@@ -230,7 +233,7 @@ def set_policy(
     weight: WeightsOption = None,
     file: FileOption = None,
     replace: ReplaceOption = False,
-    sticky: StickyHeaderOption = None,
+    sticky: StickyOption = None,
     affinity: AffinityOption = None,
     outlier_detection: OutlierDetectionOption = None,
     mirror: MirrorOption = None,

@@ -30,6 +30,8 @@ from meshq.core.scaling.model import ScalingPolicies
 MAX_TRAFFIC_WEIGHT = 1_000_000
 MAX_BACKLOG_LIMIT = 2**31 - 1
 CLIENT_AFFINITY = "client"
+COOKIE_PREFIX = "cookie:"
+"""Marks the name in `sticky` or `affinity` as that of a cookie. Unlike a header's, it is case-sensitive."""
 LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
 """The pattern of a deprecation link: an HTTP(S) URL without the characters " < >, which break a Link header."""
 
@@ -146,9 +148,9 @@ class Policy:
     split: tuple[Subset, ...] = ()
     """Empty, or the two subsets of a major version's instances that share its messages by weight."""
     sticky: Annotated[str, matching("[!-~]*")] = ""
-    """The lower-case name of the header for sticky routing, or "". Equal values are routed to the same version."""
-    affinity: Annotated[str, matching(f"|{CLIENT_AFFINITY}|header:[!-~]+")] = ""
-    """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
+    """A lower-case header name, `cookie:` and a name, or "". Equal values of it are routed to the same version."""
+    affinity: Annotated[str, matching(f"|{CLIENT_AFFINITY}|(?:header|cookie):[!-~]+")] = ""
+    """What identifies a session: `CLIENT_AFFINITY`, `header:` and a lower-case name, `cookie:` and a name, or ""."""
     outlier_detection: bool = True
     mirror: Mirror | None = None
     fallback: tuple[_Major, ...] = ()

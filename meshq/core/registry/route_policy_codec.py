@@ -6,7 +6,7 @@ that depends on it (`Policy.check_readable`). Whatever it does not understand su
 """
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
@@ -17,11 +17,16 @@ from meshq.core.formats import StoredFormat
 from meshq.core.jobs.schedules import check_stored_schedules
 from meshq.core.names import OPERATOR_NAME, parse_version
 from meshq.core.parsing.nested_json import parse_json
-from meshq.core.registry.route_policy import STORED_FIELDS, Policy, WhenAbsent, default_when_absent
+from meshq.core.registry.route_policy import COOKIE_PREFIX, STORED_FIELDS, Policy, WhenAbsent, default_when_absent
 
 _FIELD_TYPES: dict[str, Any] = {field.name: field.type for field in STORED_FIELDS}
 _DEFAULTS = Policy(service="")
 _OPERATORS_ONLY = frozenset({OPERATOR_NAME})
+_COOKIE_KEYS = {"sticky": "sticky_cookie", "affinity": "affinity_cookie"}
+"""The key that stores a field if it names a cookie, which a release without cookies then ignores and preserves.
+
+Such a release can add the field's own key, so that one takes precedence.
+"""
 
 
 def write_policy(policy: Policy) -> bytes:
@@ -33,7 +38,11 @@ def write_policy(policy: Policy) -> bytes:
     values = encode_policy(policy)
     if policy.original:
         old_values = encode_policy(read_policy(policy.service, policy.original))
-        changed_names = {name for name in _FIELD_TYPES if values.get(name) != old_values.get(name)}
+        changed_names = _get_stored_keys(
+            name
+            for name in _FIELD_TYPES
+            if any(values.get(key) != old_values.get(key) for key in _get_stored_keys([name]))
+        )
         if not changed_names:
             return policy.original
         kept = {name: value for name, value in _parse_map(policy.original).items() if name not in changed_names}
@@ -67,7 +76,7 @@ def discard_unreadable(policy: Policy, field_names: Collection[str]) -> bytes:
 
     An edit cannot otherwise remove such a field or set it to its default, because it already seems to have that value.
     """
-    discarded_names = policy.unreadable_fields.intersection(field_names)
+    discarded_names = _get_stored_keys(policy.unreadable_fields.intersection(field_names))
     if not discarded_names:
         return policy.original
     return _dump_map(
@@ -94,6 +103,10 @@ def copy_allow_list(source: Policy | None, target: Policy | None) -> Policy | No
     return read_policy(source.service, _dump_map(values))
 
 
+def _get_stored_keys(field_names: Iterable[str]) -> set[str]:
+    return {key for name in field_names for key in (name, _COOKIE_KEYS.get(name, name))}
+
+
 def _dump_map(values: dict[str, Any]) -> bytes:
     return json.dumps(values, ensure_ascii=False).encode(errors="backslashreplace")
 
@@ -113,11 +126,18 @@ def encode_policy(policy: Policy) -> dict[str, Any]:
     stored_policy: dict[str, Any] = msgspec.to_builtins(changed, str_keys=True, enc_hook=dict, order="deterministic")
     if policy.schedules:  # without an empty `exact_body`, they have the same stored form in every release
         stored_policy["schedules"] = [fields if fields[-1] else fields[:-1] for fields in stored_policy["schedules"]]
+    for name, key in _COOKIE_KEYS.items():
+        if values[name].startswith(COOKIE_PREFIX):
+            stored_policy[key] = stored_policy.pop(name).removeprefix(COOKIE_PREFIX)
     return stored_policy
 
 
 def decode_policy(service: str, stored_values: Mapping[str, Any]) -> Policy:
     """Invert `encode_policy`. Keys that a later release has added are ignored."""
+    for name, key in _COOKIE_KEYS.items():
+        if key in stored_values:
+            cookie = stored_values[key]
+            stored_values = {name: COOKIE_PREFIX + cookie if isinstance(cookie, str) else None, **stored_values}
     values: dict[str, Any] = {}
     unreadable_names = set[str]()
     for name in _FIELD_TYPES.keys() & stored_values.keys():

@@ -22,12 +22,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
 
-from meshq.core.http.messages import Headers, get_header
+from meshq.core.http.messages import Headers
 from meshq.core.protocol import topology
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights, highest_major
 from meshq.core.registry.instances import LIVE_STATES, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, WhenAbsent
 from meshq.core.subscriptions.model import SubscriptionDeclaration
+from meshq.core.traffic.eligibility import get_sticky_value
 from meshq.core.traffic.routing import RANDOM_DRAW_RANGE, WeightedPicker, select_weights
 
 Weights = Mapping[int, int]
@@ -238,11 +239,11 @@ class EventSplitter:
         self._major = major
         self._weights: Weights = {}
         self._credits: dict[int, int] = {}
-        self._sticky_header = b""
+        self._sticky = ""
 
-    def set_weights(self, weights: Weights, sticky_header: str) -> None:
-        """Set the traffic weight of each major version, and the header used for sticky routing ("" for none)."""
-        self._sticky_header = sticky_header.encode()
+    def set_weights(self, weights: Weights, sticky: str) -> None:
+        """Set the traffic weight of each major version, and the route policy's `sticky`."""
+        self._sticky = sticky
         if weights != self._weights:
             self._weights = weights
             self._credits = dict.fromkeys(weights, 0)
@@ -252,8 +253,7 @@ class EventSplitter:
         weights = self._weights
         if len(weights) < 2:
             return ""
-        sticky_value = get_header(headers, self._sticky_header) if self._sticky_header else None
-        if sticky_value:
+        if sticky_value := get_sticky_value(self._sticky, headers):
             major = WeightedPicker(weights).pick_by_hash(sticky_value)
         else:
             self._credits = {version: credit + weights[version] for version, credit in self._credits.items()}

@@ -17,7 +17,7 @@ from meshq.core.http.messages import Headers, get_header
 from meshq.core.protocol.call import Call
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance
-from meshq.core.registry.route_policy import CLIENT_AFFINITY, PreviewCondition, Subset
+from meshq.core.registry.route_policy import CLIENT_AFFINITY, COOKIE_PREFIX, PreviewCondition, Subset
 from meshq.core.selectors import Selector
 
 HEAVIER = 0
@@ -75,9 +75,27 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
     """Return the value that identifies the call's session, or b"" if it has none."""
     if affinity == CLIENT_AFFINITY:
         return (call.client or calling_instance).encode()
-    if not affinity:
+    return get_sticky_value(affinity.removeprefix("header:"), call.headers)
+
+
+def get_sticky_value(source: str, headers: Headers) -> bytes:
+    """Return the value of the header or cookie that `source` names, as `Policy.sticky` does, or b"" if there is none.
+
+    The value is often a credential: hash it, and never log or store it.
+    """
+    if not source:
         return b""
-    return get_header(call.headers, affinity.removeprefix("header:").encode()) or b""
+    if not source.startswith(COOKIE_PREFIX):
+        return get_header(headers, source.encode()) or b""
+    # Of several cookies with one name, browsers send the most specific first. Some clients drop a value's quotes.
+    return next(_iter_cookie_values(headers, source.removeprefix(COOKIE_PREFIX)), b"").strip(b'"')
+
+
+def _iter_cookie_values(headers: Headers, cookie_name: str) -> Iterator[bytes]:
+    """Yield the values of a cookie in all Cookie headers (RFC 6265 section 5.4, RFC 9113 section 8.2.3)."""
+    prefix = f"{cookie_name}=".encode()
+    cookies = (cookie.strip() for name, value in headers if name.lower() == b"cookie" for cookie in value.split(b";"))
+    return (cookie.removeprefix(prefix) for cookie in cookies if cookie.startswith(prefix))
 
 
 def find_preview(split: Sequence[Subset], headers: Headers) -> PreviewCondition | None:
@@ -90,12 +108,11 @@ def find_preview(split: Sequence[Subset], headers: Headers) -> PreviewCondition 
 
 
 def _meets(condition: PreviewCondition, headers: Headers) -> bool:
-    header = condition.header.encode() or b"cookie"
-    values = [value for name, value in headers if name.lower() == header]
     if condition.cookie:
-        prefix = f"{condition.cookie}=".encode()
-        cookies = [cookie.strip() for value in values for cookie in value.split(b";")]
-        values = [cookie.removeprefix(prefix) for cookie in cookies if cookie.startswith(prefix)]
+        values = list(_iter_cookie_values(headers, condition.cookie))
+    else:
+        header = condition.header.encode()
+        values = [value for name, value in headers if name.lower() == header]
     expected = condition.value.encode()
     if condition.type == "prefix":
         return any(value.startswith(expected) for value in values)

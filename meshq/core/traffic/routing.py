@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
 from meshq.core.formats import StoredFormat
-from meshq.core.http.messages import Headers, get_header
+from meshq.core.http.messages import Headers
 from meshq.core.names import OPERATOR_NAME, format_service, parse_topic, topic_name
 from meshq.core.protocol.call import Call
 from meshq.core.registry.capture import ServicePort
@@ -53,7 +53,7 @@ from meshq.core.registry.instances import (
 )
 from meshq.core.registry.route_policy import CLIENT_AFFINITY, Deprecation, Policy, WhenAbsent
 from meshq.core.selectors import Address, Selector
-from meshq.core.traffic.eligibility import get_session
+from meshq.core.traffic.eligibility import get_session, get_sticky_value
 from meshq.core.traffic.sinks import ExternalWorker
 
 HeaderPairs = tuple[tuple[bytes, bytes], ...]
@@ -152,7 +152,7 @@ class WeightedRoutes:
 
     def pick(self, call: Call, random_bytes: bytes, calling_instance: str) -> Route | Problem:
         """Pick a route by the hash of the first value that ties the call to a version, or else at random."""
-        value = get_header(call.headers, self._policy.sticky.encode()) if self._policy.sticky else None
+        value = get_sticky_value(self._policy.sticky, call.headers)
         if not value and call.key:  # messages with the same ordering key must go to the same version
             value = call.key.encode()
         if not value and call.job is None:

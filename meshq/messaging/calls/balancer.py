@@ -103,7 +103,7 @@ class _SessionKey(Struct, frozen=True, kw_only=True):
     topic: str
     selector: Selector | None
     sticky_side: int | None
-    """The side of the traffic split, if a `sticky` header can select another one for each call."""
+    """The side of the traffic split, if a `sticky` value can select another one for each call."""
     preview: PreviewCondition | None
     kubernetes_service: str
 

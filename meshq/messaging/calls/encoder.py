@@ -13,14 +13,13 @@ from msgspec.structs import replace
 from meshq.core.delivery.appointments import NUMBER_BITS
 from meshq.core.delivery.decisions import is_safe_to_retry
 from meshq.core.errors import Problem, ProblemError
-from meshq.core.http.messages import get_header
 from meshq.core.http.streams import BodyStream
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, without_headers_and_body
 from meshq.core.protocol.message import Request, StreamedBody
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination
 from meshq.core.registry.route_policy import CLIENT_AFFINITY
-from meshq.core.traffic.eligibility import find_preview, generate_draws, get_session, hash_key
+from meshq.core.traffic.eligibility import find_preview, generate_draws, get_session, get_sticky_value, hash_key
 from meshq.core.traffic.limits import request_too_large
 from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, count_large_body_bytes
 from meshq.messaging.calls import error_responses
@@ -106,9 +105,8 @@ class CallEncoder:
         if not affinity and port is not None and port.has_affinity:
             affinity = CLIENT_AFFINITY
         session = get_session(affinity, app_request, self._sender.instance)
-        # Calls with the same sticky header or session get the same draw, and so the same side of a traffic split.
-        sticky_header = get_header(app_request.headers, policy.sticky.encode()) if policy.sticky else None
-        sticky_value = sticky_header or session
+        # Calls with the same sticky value or session get the same draw, and so the same side of a traffic split.
+        sticky_value = get_sticky_value(policy.sticky, app_request.headers) or session
         return Restriction(
             selector=app_request.address.selector if message.route.selector else None,
             draw=hash_key(sticky_value) if sticky_value else next(self._draws),

@@ -117,9 +117,9 @@ class ActiveSubscription:
         filter_topologies = self.filter_queues.list_topologies(filter_ids | self.filter_queues.router.queue_filter_ids)
         return [self.topology, *map(subscription_topology, other_queues), *filter_topologies]
 
-    def consume_assigned_queues(self, routes: EventRoutes, sticky_header: str) -> None:
+    def consume_assigned_queues(self, routes: EventRoutes, sticky: str) -> None:
         if self._splitter is not None:
-            self._splitter.set_weights(routes.consumers(self._main_queue), sticky_header)
+            self._splitter.set_weights(routes.consumers(self._main_queue), sticky)
         is_broadcast = self.subscription.mode is SubscriptionMode.BROADCAST  # each instance has its own queue
         queues = [
             queue

@@ -16,6 +16,7 @@ import pytest
 import trustme
 
 from meshq.core.http.messages import HttpResponse, get_header
+from meshq.core.registry.route_policy import Policy
 from meshq.gateway.client_context import ClientContextFactory
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.forwarded_headers import RemoteEnd
@@ -740,3 +741,22 @@ async def test_rolling_restart_of_gateways_loses_no_request(tmp_path: Path) -> N
             await old.drain()
         ending = True
         assert sum(await asyncio.gather(*running)) == len(handled) == handled.total()
+
+
+@pytest.mark.slow
+async def test_sticky_cookie_keeps_a_browser_on_one_version(tmp_path: Path) -> None:
+    def respond_with(body: bytes, exchange: HttpExchange) -> None:
+        exchange.respond(HttpResponse(200, [], body))
+
+    async with RunningGateway(tmp_path, ROUTES) as running:
+        await running.connect_registry().put_policy(
+            "orders", Policy("orders", weights={1: 1, 2: 1}, sticky="cookie:sid")
+        )
+        for major in (1, 2):
+            await running.start_service("orders", partial(respond_with, b"%d" % major), service_version=f"{major}.0.0")
+        versions = [
+            {(await running.request(f"GET /orders\nCookie: visit={n}\nCookie: sid={user}")).body for n in range(4)}
+            for user in range(10)
+        ]
+
+    assert set(map(frozenset, versions)) == {frozenset({b"1"}), frozenset({b"2"})}

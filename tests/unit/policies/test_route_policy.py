@@ -172,7 +172,9 @@ def test_deprecation_start_defaults_to_now_and_survives_policy_updates() -> None
         ({"weights": {"1": 5, 1: 6}}, "weights", "1 is listed twice"),
         ({"weights": dict.fromkeys(range(101), 1)}, "weights", "at most 100 entries"),
         ({"sticky": "X-User"}, "sticky", "header:X-User"),
-        ({"sticky": "cookie:a"}, "sticky", "header:X-User"),
+        ({"sticky": "query:a"}, "sticky", "header:X-User or cookie:session"),
+        ({"sticky": "cookie:a=b"}, "sticky", "cookie:session"),
+        ({"affinity": "cookie:"}, "affinity", "cookie:session"),
         ({"sticky": "header:"}, "sticky", "header:X-User"),
         ({"sticky": "header:a b"}, "sticky", "header:X-User"),
         ({"sticky": "header:Meshq-Key"}, "sticky", "go to the same version anyway"),
@@ -353,6 +355,24 @@ def test_policy_decoder_marks_corrupt_keys_and_keeps_valid_ones(corrupt: dict[st
     policy = read_policy("orders", json.dumps(corrupt | {"allow": ["shop"]}).encode())
     assert policy_as_json(policy) == policy_as_json(build_policy(allow=["shop"]))
     assert policy.unreadable_fields - {"when_absent"} == corrupt.keys() - {"when_absent"}
+
+
+@pytest.mark.parametrize("key", ["sticky", "affinity"])
+def test_cookie_keeps_its_case_and_is_stored_under_a_key_that_older_releases_ignore(key: str) -> None:
+    policy = build_policy(**{key: "cookie: JSESSIONID"})
+
+    assert policy_as_json(policy)[key] == "cookie:JSESSIONID"
+    assert json.loads(write_policy(policy)) == {f"{key}_cookie": "JSESSIONID"}
+    assert read_policy("orders", write_policy(policy)) == policy
+    assert read_policy("orders", json.dumps({f"{key}_cookie": 5}).encode()).unreadable_fields == {key}
+
+
+@pytest.mark.parametrize(("sticky", "stored"), [("", {}), ("cookie:new", {"sticky_cookie": "new"})])
+def test_header_from_an_older_release_overrides_a_cookie_until_the_next_edit(sticky: str, stored: object) -> None:
+    policy = read_policy("orders", b'{"sticky_cookie": "old", "sticky": "x-user"}')
+
+    assert policy.sticky == "x-user"
+    assert json.loads(write_policy(replace(policy, sticky=sticky))) == stored
 
 
 def test_empty_allow_list_stays_empty_after_a_round_trip() -> None:

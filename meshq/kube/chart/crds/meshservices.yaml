@@ -182,16 +182,16 @@ spec:
                   sticky:
                     type: string
                     nullable: true
-                    description: 'Sticky routing: `header:X-User` sends all requests
-                      with the same value of that header to the same version.'
+                    description: 'Sticky routing: all requests with the same value
+                      of `header:X-User` or `cookie:session` go to the same version.'
                   affinity:
                     type: string
                     nullable: true
                     description: Session affinity for request-reply calls, which
                       keeps each session on one instance. With `client`, a
                       session is a calling instance or, at the gateway, a client
-                      address. With `header:X-Session`, it is a value of that
-                      header.
+                      address. With `header:X-Session` or `cookie:session`, it
+                      is a value of that header or cookie.
                   outlierDetection:
                     type: boolean
                     nullable: true

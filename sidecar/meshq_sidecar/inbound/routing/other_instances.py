@@ -150,7 +150,7 @@ class Siblings:
         return (snapshot.epoch, snapshot.revision) if snapshot.stale else None
 
     @property
-    def sticky_header(self) -> str:
+    def sticky(self) -> str:
         return self._snapshot_source.snapshot.get_policy(self._cached_instance.service).sticky
 
     def is_candidate(self) -> bool:

@@ -2,7 +2,7 @@
 
 A route policy's `split` divides the traffic by weight between two *subsets* of instances, such as a stable release and
 a canary. Each subset is a *side*: `HEAVIER` or `LIGHTER`. A message is assigned to a side by a pseudo-random *draw*, or
-by the hash of the policy's sticky header. A *selector* names the versions that a message needs, and overrides the
+by the hash of the policy's `sticky` value. A *selector* names the versions that a message needs, and overrides the
 split. So does a 404 response to a job: during a rollout, only some releases may have the job's path.
 
 Every instance consumes the main queue, and forwards the other side's share to that side's *split queue*. So neither
@@ -15,13 +15,12 @@ from collections.abc import Awaitable
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Forward, RetryAfterDelay, SendToDeadLetters
-from meshq.core.http.messages import get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import MAX_TRIED_RELEASES, Request
 from meshq.core.protocol.topology import is_broadcast_queue
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.selectors import Selector
-from meshq.core.traffic.eligibility import HEAVIER, generate_draws, get_side, hash_key, pick_side
+from meshq.core.traffic.eligibility import HEAVIER, generate_draws, get_side, get_sticky_value, hash_key, pick_side
 from meshq.interfaces import Clock, Metrics
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
@@ -109,9 +108,7 @@ class ReleaseRouter:
         source = message.source
         if source.ordered:
             return HEAVIER
-        sticky_header = self._siblings.sticky_header
-        sticky_value = get_header(message.request.headers, sticky_header.encode()) if sticky_header else None
-        if sticky_value:
+        if sticky_value := get_sticky_value(self._siblings.sticky, message.request.headers):
             return pick_side(self._siblings.split, hash_key(sticky_value))
         if source.queue in source.split_queues:
             return source.split_queues.index(source.queue)

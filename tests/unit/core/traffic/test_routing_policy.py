@@ -132,6 +132,26 @@ def test_same_sticky_header_value_goes_to_same_version() -> None:
     assert 0.05 < sum(first[n] != later[n] for n in first) / 500 < 0.15
 
 
+@pytest.mark.parametrize("key", ["sticky", "affinity"])
+@pytest.mark.parametrize(
+    "cookies", [["a=1;Sid=%; b=2"], ["a=1", "Sid=%"], ['Sid="%"'], ["sid=1; xSid=2; Sid; Sid=%; Sid=3"]], ids=str
+)
+def test_cookie_selects_the_same_version_however_it_is_sent(key: str, cookies: list[str]) -> None:
+    def list_topics(templates: list[str]) -> list[str]:
+        requests = ([(b"Cookie", text.replace("%", f"u{n}==").encode()) for text in templates] for n in range(30))
+        return [driver.topic(make_call(headers=headers)) for headers in requests]
+
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 50, 2: 50}, **{key: "cookie:Sid"})))
+    expected = list_topics(["Sid=%"])
+    assert (list_topics(cookies), len(set(expected))) == (expected, 2)
+
+
+@pytest.mark.parametrize("cookie", [b"", b"other=1", b"sid=", b'sid=""', b"\xff;=;;"])
+def test_call_without_sticky_cookie_is_routed_by_weight(cookie: bytes) -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 50, 2: 50}, sticky="cookie:sid")))
+    assert len(driver.count_topics(100, make_call(headers=[(b"Cookie", cookie)]))) == 2
+
+
 @pytest.mark.parametrize("headers", [[], [(b"X-User", b"")]])
 def test_call_without_sticky_header_is_routed_by_weight(headers: Headers) -> None:
     driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 50, 2: 50}, sticky="header:X-User")))

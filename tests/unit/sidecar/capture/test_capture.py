@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections import Counter
 
 import pytest
 from msgspec.structs import replace
@@ -172,6 +173,21 @@ async def test_client_ip_affinity_keeps_a_caller_on_one_pod(harness: Harness, mo
     pods = [await shop.start(version) for version in ("1.0.0", "1.0.0", "2.0.0", "2.0.0")]
     await shop.start_web(replace(ORDERS, has_affinity=True))
     assert sorted(await shop.count_receivers(pods)) == [0, 0, 0, 60]
+
+
+@pytest.mark.slow
+async def test_cookie_affinity_keeps_a_browser_on_one_pod(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Shop(harness, monkeypatch)
+    pods = [await shop.start(version) for version in ("1.0.0", "1.0.0", "2.0.0", "2.0.0")]
+    await shop.start_web(ORDERS)
+    await harness.set_route("orders.shop", affinity="cookie:sid")
+
+    for user in [*range(20)] * 3:
+        await shop.call(headers={"Cookie": f"sid={user}"})
+
+    counts = [Counter(request.headers["Cookie"] for request in pod.app.requests) for pod in pods]
+    assert {count for each in counts for count in each.values()} == {3}
+    assert sum(map(bool, counts)) > 1
 
 
 async def test_zone_preference_holds_while_an_instance_in_the_zone_has_a_free_slot(

@@ -196,6 +196,30 @@ async def test_split_matches_labels_and_keeps_sticky_values_on_one_side(harness:
     assert [set(counts.values()) for counts in users] == [{3}, {3}]
 
 
+@pytest.mark.parametrize(("key", "kinds"), [("sticky", ["call", "job"]), ("affinity", ["call", "call"])])
+async def test_cookie_keeps_a_browser_on_one_release_and_is_not_shown(
+    harness: Harness, key: str, kinds: list[str]
+) -> None:
+    pods, web = [await start(harness), await start(harness, CANARY)], await harness.start_client("web")
+    await set_split(harness, 50)
+    result = await harness.cli("route", "set", "ocr", f"--{key}", "cookie:Sid")
+    assert (result.out, result.err) == (f"{key}: not set -> cookie:Sid\n", "")
+    await harness.sync()
+
+    for user in range(10):
+        for number, kind in enumerate(kinds * 2):
+            headers = [("X-User", str(user)), ("Cookie", f"visit={number}"), ("Cookie", f"Sid=hunter{user}")]
+            await (web.send if kind == "job" else web.call)("ocr", headers=headers)
+
+    await wait_for_total(harness, pods, 40)
+    users = [Counter(request.headers["X-User"] for request in pod.app.requests) for pod in pods]
+    assert [set(counts.values()) for counts in users] == [{4}, {4}]
+    shown = [record.getMessage() for record in harness.logs]
+    for pod in (web, *pods):
+        shown += [str(await pod.status()), (await pod.admin("GET /metrics")).body.decode()]
+    assert not any("hunter" in text for text in shown)
+
+
 async def test_operators_and_the_autoscaler_see_everything_that_waits_for_a_canary(harness: Harness) -> None:
     await start(harness)
     await start(harness, CANARY, 3600, MESHQ_APP_CONCURRENCY="1")
