@@ -11,6 +11,10 @@ class ConflictError(Exception):
     """The current state of the mesh prevents the request (409). The message gives the remedy."""
 
 
+class ReplicasNotReadyError(Exception):
+    """A version lacks the replicas for the traffic that the request would move to it (409, retryable)."""
+
+
 class PreconditionFailedError(Exception):
     """The object has changed since the client read it (412)."""
 

@@ -42,12 +42,14 @@ class BroadcastChannel(Enum):
 
     ACTIVATIONS = "activations"  # called topics that have no instance, and published events
     SCALING_DECISIONS = "decisions"  # the decisions of one replica of `meshq signals`, for the other replicas
+    RESERVATIONS = "reservations"  # replicas for traffic that is about to move (registry/prescaler.py)
     TAP_PERMITS = "permits"  # operators' authorisations to tap traffic, for all sidecars (core/diagnostics/tap.py)
 
 
 MAX_RETAINED_BROADCASTS = {
     BroadcastChannel.ACTIVATIONS: 1000,
     BroadcastChannel.SCALING_DECISIONS: 1,
+    BroadcastChannel.RESERVATIONS: 1000,
     BroadcastChannel.TAP_PERMITS: 20,
 }
 """The number of recent broadcasts that the registry retains on each channel."""

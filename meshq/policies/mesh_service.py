@@ -76,6 +76,11 @@ class MeshServiceSpec(StrictModel):
     """The route policy: which version gets which calls, and who may call. It replaces `meshq route set`."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
+    prescale: Annotated[bool, Field(strict=True)] | None = None
+    """Whether a change of `route` waits until a version that gains traffic is scaled up for it. Default: true.
+
+    It applies only with `scale`. Set it to false for an immediate rollback.
+    """
 
     @field_validator("access", mode="before")
     @classmethod

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from meshq.core.registry.overflows import Overflow
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.scaling.algorithm import recommender
-from meshq.scaling.algorithm.explain import INITIAL_DECISION, build_adopted_decision
+from meshq.scaling.algorithm.explain import INITIAL_DECISION, build_adopted_decision, explain_reservation
 from meshq.scaling.algorithm.history import EMPTY_HISTORY, ScalingHistory
 from meshq.scaling.algorithm.startup_time import StartupTimeTracker
 from meshq.scaling.sampling.workloads import Workload
@@ -52,9 +52,16 @@ class DecisionTable:
     Args:
         get_policy: Returns the scaling policy of a workload.
         initially_zero: Topics whose decisions start from zero replicas, even if instances are running.
+        get_reserved_replicas: Returns a topic's temporary minimum, which overrides the bounds of its policy.
     """
 
-    def __init__(self, get_policy: Callable[[Workload], ScalingPolicy], initially_zero: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        get_policy: Callable[[Workload], ScalingPolicy],
+        initially_zero: Collection[str] = (),
+        get_reserved_replicas: Callable[[str], int] = lambda topic: 0,
+    ) -> None:
+        self._get_reserved_replicas = get_reserved_replicas
         self._get_policy = get_policy
         self._initially_zero_topics = initially_zero
         self._rows: dict[str, _Row] = {}
@@ -87,7 +94,13 @@ class DecisionTable:
             row.at_ms = at_ms
             row.was_activated = False
             decide = recommender.hold if workload.is_paused else recommender.recommend
-            row.history, row.decision = decide(row.history, sample, policy)
+            reserved = self._get_reserved_replicas(workload.name)
+            if reserved > policy.min:
+                raised_policy = replace(policy, min=reserved, max=max(reserved, policy.max))
+                row.history, decision = decide(row.history, sample, raised_policy)
+                row.decision = explain_reservation(decision, reserved)
+            else:
+                row.history, row.decision = decide(row.history, sample, policy)
             row.own_decision = row.decision
             row.startup_times.record(sample.at, row.decision.desired, sample.ready)
             rows[workload.name] = row
@@ -151,6 +164,11 @@ class DecisionTable:
             for name, row in self._rows.items()
             if row.decision.desired is not None and not row.decision.stale
         }
+
+    def get_demands(self) -> dict[str, float]:
+        """Return `Decision.demand` by topic, omitting stale and unknown ones."""
+        decisions = ((name, row.decision) for name, row in self._rows.items())
+        return {name: each.demand for name, each in decisions if each.demand is not None and not each.stale}
 
     def adopt(self, desired_by_topic: Mapping[str, int]) -> set[str]:
         """Replace the local decisions with those of another autoscaler replica, and return the topics that changed.

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+from meshq.core.scaling.model import ScalingPolicy
 from meshq.interfaces import Clock
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.scaling.models import build_explanation, build_status
@@ -55,6 +56,10 @@ class OnDemandSampler:
             raise OSError(sampler.error)
         build_row = build_status if service is None else build_explanation
         return [build_row(signal).model_dump() for signal in signals]
+
+    def get_fallback_policies(self, service: str) -> dict[int, ScalingPolicy]:
+        """Return the service's scaling policies outside its route policy, as in mesh.yaml, by major version."""
+        return self._sampler.get_fallback_policies(service)
 
     async def close(self) -> None:
         await self._tasks.close()

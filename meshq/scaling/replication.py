@@ -9,10 +9,8 @@ stop following it when its broadcasts stop. A new replica starts from the last d
 
 import logging
 from collections.abc import Mapping
-from typing import Annotated
 
-import msgspec
-
+from meshq.core.scaling.broadcasts import DecisionBroadcast, DesiredPodCounts, decode_broadcast, encode_broadcast
 from meshq.core.scaling.model import STALE_AFTER_SECONDS
 from meshq.interfaces import BROADCAST_START, BroadcastChannel, Clock, Registry, RegistryUnavailableError
 
@@ -20,24 +18,6 @@ logger = logging.getLogger(__name__)
 
 MAX_INHERITED_AGE_SECONDS = 600.0
 """A new replica ignores broadcast decisions that are older than this."""
-
-DesiredPodCounts = Mapping[str, Annotated[int, msgspec.Meta(ge=0)]]
-"""The desired number of pods by topic, which is one major version of a service."""
-
-
-class DecisionBroadcast(msgspec.Struct, frozen=True, kw_only=True):
-    """The scaling decisions of one autoscaler replica, as broadcast to the other replicas."""
-
-    sampling_since_ms: int
-    """Mesh time at which the sender began sampling."""
-    sender: str
-    at_ms: int
-    desired_by_topic: DesiredPodCounts
-
-    @property
-    def seniority_rank(self) -> tuple[int, str]:
-        """A sort key that puts the replica that has been sampling longest first. The others follow that replica."""
-        return self.sampling_since_ms, self.sender
 
 
 class DecisionReplicator:
@@ -88,7 +68,7 @@ class DecisionReplicator:
         is_sender_older = broadcast.seniority_rank <= (self._sampling_since_ms, self._name)
         return broadcast if is_sender_alive and is_sender_older else None
 
-    async def publish(self, desired_by_topic: DesiredPodCounts) -> None:
+    async def publish(self, desired_by_topic: DesiredPodCounts, demand_by_topic: Mapping[str, float]) -> None:
         """Broadcast the decisions, unless this replica is using another replica's decisions."""
         if not self._should_publish or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
@@ -97,11 +77,10 @@ class DecisionReplicator:
             sender=self._name,
             at_ms=self._clock.mesh_ms(),
             desired_by_topic=desired_by_topic,
+            demand_by_topic=demand_by_topic,
         )
-        # A payload is text without spaces, so this record is compact JSON instead of MessagePack.
-        payload = msgspec.json.encode(broadcast).decode()
         try:
-            await self._registry.broadcasts.broadcast(BroadcastChannel.SCALING_DECISIONS, [payload])
+            await self._registry.broadcasts.broadcast(BroadcastChannel.SCALING_DECISIONS, [encode_broadcast(broadcast)])
         except RegistryUnavailableError as error:
             logger.debug("failed to broadcast decisions to other replicas: %s", error)
 
@@ -115,7 +94,7 @@ class DecisionReplicator:
         self._stream_position, payloads = await self._registry.broadcasts.read_broadcasts(
             BroadcastChannel.SCALING_DECISIONS, self._stream_position or BROADCAST_START, timeout
         )
-        broadcast = _decode_broadcast(payloads[-1]) if payloads else None
+        broadcast = decode_broadcast(payloads[-1], DecisionBroadcast) if payloads else None
         if broadcast is None or broadcast.sender == self._name:
             return False
         # The first broadcast read may be old; later ones arrive as they are published.
@@ -123,11 +102,3 @@ class DecisionReplicator:
         self._last_broadcast = broadcast
         self._last_broadcast_at = self._clock.monotonic() - age
         return True
-
-
-def _decode_broadcast(text: str) -> DecisionBroadcast | None:
-    """Decode a broadcast, or return None if it is malformed or from another version of meshq."""
-    try:
-        return msgspec.json.decode(text, type=DecisionBroadcast)
-    except msgspec.DecodeError, UnicodeError, RecursionError:
-        return None

@@ -37,6 +37,8 @@ from meshq.core.http.messages import HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.parsing.exact_numbers import dump_json
 from meshq.core.registry.route_policy import WhenAbsent
+from meshq.core.scaling.broadcasts import RENEWAL_INTERVAL_SECONDS
+from meshq.core.traffic.prescaling import TRAFFIC_FIELDS
 from meshq.policies.route_policy_json import POLICY_KEYS, normalize_durations
 from meshq.policies.wildcard import WILDCARD
 
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
 
 MAX_WRITE_ATTEMPTS = 20
 """How often `set` tries to write. An attempt is repeated only if a concurrent edit has succeeded."""
+MAX_PRESCALE_MINUTES = 10
+"""How long `set` waits for replicas. It equals the default progress deadline of a Deployment."""
 REMOVABLE_KEYS = tuple(key for key in POLICY_KEYS if key != "service")
 
 app = typer.Typer(
@@ -221,6 +225,10 @@ AllowedCallersOption = Annotated[
 UnsetKeysOption = Annotated[
     list[str] | None, typer.Option(metavar="KEY", help=f"Remove a key from the policy: {', '.join(REMOVABLE_KEYS)}.")
 ]
+NowOption = Annotated[
+    bool,
+    typer.Option("--now", help="Move traffic without waiting for an autoscaled version's replicas, as in a rollback."),
+]
 PolicyFormatOption = Annotated[
     OutputFormat | None, format_option("Print the new policy in this format. Default: print only the changes.")
 ]
@@ -247,6 +255,7 @@ def set_policy(
     peer_to_peer: PeerToPeerOption = None,
     allow: AllowedCallersOption = None,
     unset: UnsetKeysOption = None,
+    now: NowOption = False,
     dry_run: DryRunOption = False,
     output: PolicyFormatOption = None,
     namespace: NamespaceOption = None,
@@ -256,6 +265,9 @@ def set_policy(
 
     Each option, and each top-level key in --file, replaces one key of the policy. The other keys are kept, unless you
     pass --replace, which keeps only `allow`. Every sidecar applies the change within 2 s.
+
+    Before traffic moves to a version with a scaling policy, the command scales that version up for its new share. If the
+    replicas are not ready within 10 minutes, it changes nothing and exits with 1.
     """
     overrides = {
         "current": current,
@@ -299,7 +311,7 @@ def set_policy(
     with open_client_for(control, service, namespace) as (mesh_client, target):
         if message := describe_unregistered(mesh_client, target):
             typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
-        old, response = _update_policy(mesh_client, target.name, edit, replaced_keys, dry_run)
+        old, response = _update_policy(mesh_client, target.name, edit, replaced_keys, dry_run=dry_run, prescale=not now)
     saved_policy = parse_json_body(response)
     changes = format_changes(old.policy, saved_policy)
     if secret_keys := get_header(response.headers, b"meshq-changed-secrets"):
@@ -401,27 +413,68 @@ class _FetchedPolicy(NamedTuple):
     """Names the keys that are missing from `policy`, because they are unreadable."""
 
 
+class _ReplicaWait:
+    """Paces the writes that the control API rejects for lack of replicas. Each one renews their reservation."""
+
+    def __init__(self, initial_policy: dict[str, Any]) -> None:
+        self._initial_policy = initial_policy
+        self._waited_seconds = 0.0
+        self._progress = ""
+
+    def wait(self, mesh_client: client.MeshClient, progress: str) -> None:
+        """Show the progress and wait until the next write is due, or exit if the time is up."""
+        if self._waited_seconds >= MAX_PRESCALE_MINUTES * 60:
+            exit_with_error(
+                EXIT_FAILURE,
+                f"nothing was changed: after {MAX_PRESCALE_MINUTES} minutes, {progress}",
+                "check its pods and `meshq scale status`, and run the command again, or add --now to switch anyway",
+            )
+        if not self._progress:
+            typer.echo("meshq: waiting for replicas before moving traffic; --now skips this", err=True)
+        if progress != self._progress:
+            typer.echo(f"meshq: {progress}", err=True)
+        self._progress = progress
+        mesh_client.sleep(RENEWAL_INTERVAL_SECONDS)
+        self._waited_seconds += RENEWAL_INTERVAL_SECONDS
+
+    def check_not_superseded(self, policy: dict[str, Any]) -> None:
+        """Exit if someone else has moved traffic meanwhile. That may be a rollback, which this command must not undo."""
+        if keys := [key for key in TRAFFIC_FIELDS if policy.get(key) != self._initial_policy.get(key)]:
+            exit_with_error(EXIT_FAILURE, f"nothing was changed, because someone else has changed {keys[0]} meanwhile")
+
+
 def _update_policy(
     mesh_client: client.MeshClient,
     service: str,
     edit: Callable[[dict[str, Any]], dict[str, Any]],
     replaced_keys: list[str],
+    *,
     dry_run: bool,
+    prescale: bool,
 ) -> tuple[_FetchedPolicy, HttpResponse]:
     """Replace the latest policy with its edited form. Return the old policy and the response with the new one."""
     path = f"/v1/routes/{service}"
     attempt = 1
+    replica_wait = None
     while True:
         old = _fetch_policy(mesh_client, path, service)
+        if replica_wait is not None:
+            replica_wait.check_not_superseded(old.policy)
         discarded_keys = [key for key in replaced_keys if old.warning or key == "allow"] or None
-        request = build_request("PUT", path, edit(old.policy), dryRun=dry_run, discard=discarded_keys)
+        request = build_request(
+            "PUT", path, edit(old.policy), dryRun=dry_run, prescale=prescale, discard=discarded_keys
+        )
         request.headers.append(old.precondition)
         try:
             return old, mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
         except client.ApiError as error:
-            if error.status != 412 or attempt == MAX_WRITE_ATTEMPTS:
+            if error.status == 409 and error.body.get("retryable"):
+                replica_wait = replica_wait or _ReplicaWait(old.policy)
+                replica_wait.wait(mesh_client, progress=str(error))
+            elif error.status == 412 and attempt < MAX_WRITE_ATTEMPTS:
+                attempt += 1
+            else:
                 raise
-        attempt += 1
 
 
 def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> _FetchedPolicy:

@@ -31,7 +31,13 @@ from meshq.control.api import (  # noqa: F401 - importing the endpoint modules f
 )
 from meshq.control.api.authorization import ApiAccessRules
 from meshq.control.api.context import Context, RestartApp
-from meshq.control.errors import ConflictError, NotFoundError, PreconditionFailedError, UnavailableError
+from meshq.control.errors import (
+    ConflictError,
+    NotFoundError,
+    PreconditionFailedError,
+    ReplicasNotReadyError,
+    UnavailableError,
+)
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
 from meshq.control.registry_cache import registry_unavailable_error
@@ -70,6 +76,7 @@ def _unavailable_response(cause: Exception | str) -> HttpResponse:
 _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     NotFoundError: lambda error: problem_response(404, "Not found", str(error)),
     ConflictError: lambda error: conflict_response(str(error)),
+    ReplicasNotReadyError: lambda error: problem_response(409, "Conflict", str(error), retryable=True),
     PreconditionFailedError: lambda error: problem_response(412, "Precondition failed", str(error)),
     UnavailableError: _unavailable_response,
     RegistryUnavailableError: lambda error: _unavailable_response(registry_unavailable_error(error)),

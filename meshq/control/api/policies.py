@@ -14,7 +14,13 @@ from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import Flag, Paging, RevealParam, ServiceName
 from meshq.control.api.routers import YAML_BODY, change_router, error_responses, mark_incomplete, read_router
-from meshq.control.errors import ConflictError, NotFoundError, PreconditionFailedError, UnavailableError
+from meshq.control.errors import (
+    ConflictError,
+    NotFoundError,
+    PreconditionFailedError,
+    ReplicasNotReadyError,
+    UnavailableError,
+)
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.names import format_service
 from meshq.core.parsing.exact_numbers import dump_json
@@ -22,10 +28,12 @@ from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, format_owners
 from meshq.core.registry.route_policy_codec import copy_allow_list, read_policy, write_policy
+from meshq.core.traffic.prescaling import Requirement
 from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
 from meshq.policies.route_policy_json import FIELD_BY_KEY, policy_as_json
 from meshq.policies.route_policy_secrets import find_replaced_values, redact_policy, restore_secrets
 from meshq.registry.policy_writer import replace_policy
+from meshq.registry.prescaler import prescale
 
 POLICY_PATH = "/v1/routes/{service}"
 MAX_LISTED_WARNINGS = 5
@@ -78,6 +86,14 @@ async def set_route_policy(
     mesh: Mesh,
     response: Response,
     dry_run: Annotated[Flag, Query(alias="dryRun", description="Validate the policy without storing it.")] = False,
+    requires_replicas: Annotated[
+        Flag,
+        Query(
+            alias="prescale",
+            description="Store the policy only if each autoscaled version that gains traffic has the replicas for it. "
+            "Otherwise, scale it up for 30 s and return 409 with `retryable: true`. Repeat the request every 5 s.",
+        ),
+    ] = False,
     discard: Annotated[
         list[str] | None,
         Query(
@@ -94,7 +110,7 @@ async def set_route_policy(
 ) -> Any:
     """Replace the policy, and return its normalised form. An `allow` list stays unless the body has that key.
 
-    The `Meshq-Warnings` header lists likely mistakes and, without `If-Match`, the keys that were removed.
+    The `Meshq-Warnings` header lists likely mistakes, missing replicas and, without `If-Match`, the keys that were removed.
 
     A value that is `[redacted]`, as in a GET's response, keeps its stored credential. The `Meshq-Changed-Secrets` header
     lists the keys that change only in a credential, which the response does not show.
@@ -118,10 +134,14 @@ async def set_route_policy(
         has_same_list = policy.allow is not None and policy.allow == snapshot.get_policy(service).allow
         is_repeated = has_same_list and if_match is not None and "allow" not in (discard or ())
         sets_allow = body.sets_allow and not is_repeated
+        shortages = await _prescale(mesh, snapshot, policy, dry_run=dry_run)
+        if shortages and requires_replicas and not dry_run:
+            raise ReplicasNotReadyError(", and ".join(map(str, shortages)))
         is_done = dry_run or await _store(mesh, snapshot, service, policy, sets_allow=sets_allow)
     record = snapshot.services.get(service, ServiceRecord(service, majors={}))
     warnings = find_policy_warnings(policy, record.majors, record.instances)
     warnings.append(read_policy(service, write_policy(policy)).describe_unreadable())
+    warnings += [str(each) if requires_replicas else f"{each}, so calls can time out" for each in shortages]
     if not body.sets_allow:
         warnings.append(_describe_lost_policy(snapshot, service) if policy.allow is None else KEPT_ALLOW_WARNING)
     saved_policy = policy_as_json(redact_policy(policy))
@@ -132,6 +152,18 @@ async def set_route_policy(
     if old_policy is not None and (keys := _find_changed_secrets(old_policy, policy)):
         response.headers["Meshq-Changed-Secrets"] = ",".join(keys)
     return _respond(saved_policy, response)
+
+
+async def _prescale(mesh: Mesh, snapshot: Snapshot, policy: Policy, *, dry_run: bool) -> list[Requirement]:
+    sampler = mesh.scaling_sampler
+    return await prescale(
+        mesh.registry_cache.registry,
+        snapshot,
+        policy,
+        mesh.clock.mesh_ms(),
+        fallback_policies={} if sampler is None else sampler.get_fallback_policies(policy.service),
+        dry_run=dry_run,
+    )
 
 
 def _find_changed_secrets(old_policy: Policy, new_policy: Policy) -> list[str]:

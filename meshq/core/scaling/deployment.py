@@ -44,6 +44,8 @@ class ScaleTarget(NamedTuple):
     kind: str = "Deployment"
     share: float = 1.0
     """The workload's fraction of the topic's replicas, which is below 1 if it is one side of a split."""
+    reserved_replicas: int = 0
+    """The minimum for a side whose share is about to grow."""
 
     @property
     def description(self) -> str:

@@ -158,7 +158,7 @@ class WeightedRoutes:
         if not value and call.job is None:
             value = get_session(self._policy.affinity, call, calling_instance)
         if not value:  # a retry must reach the version that handled the original request
-            value = call.idempotency_key
+            value = call.idempotency_key or b""
         if value:
             return self._routes_by_major[self._picker.pick_by_hash(value)]
         return self._routes_by_major[self._picker.pick_by_draw(int.from_bytes(random_bytes[:4], "big"))]

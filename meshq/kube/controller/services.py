@@ -4,6 +4,8 @@ A route policy holds one service's routing and scaling rules, and its `owners` n
 run starts from the stored policies, takes out the parts from this cluster's HTTPRoutes and deleted MeshServices,
 applies the current resources, and writes the differences. In `desired_policies`, None marks a policy that is to be
 removed. An `allow` list is the exception: it stays until a MeshService sets that key.
+
+A MeshService's change that moves traffic is held back until the replicas for it are ready. Its other keys apply at once.
 """
 
 import json
@@ -16,6 +18,7 @@ from meshq.core.parsing.exact_numbers import dump_json
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.route_policy import Owner, Policy, format_owners
 from meshq.core.registry.route_policy_codec import copy_allow_list, write_policy
+from meshq.core.scaling.broadcasts import RENEWAL_INTERVAL_SECONDS
 from meshq.interfaces import Clock, RegistryUnavailableError
 from meshq.kube.api.watch import KubeObject, get_namespaced_name
 from meshq.kube.controller.access import format_accepted_access
@@ -37,6 +40,7 @@ from meshq.policies.route_policy import RoutePolicy
 from meshq.policies.route_policy_json import POLICY_KEYS, policy_as_json
 from meshq.policies.route_policy_secrets import find_replaced_values
 from meshq.registry.policy_writer import replace_policy
+from meshq.registry.prescaler import prescale
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +78,8 @@ class ServiceReconciler:
         """Set once the current run cannot write to the registry. It then skips its remaining policy writes."""
         self._services_setting_allow: set[str] = set()
         """The services whose MeshService sets `allow` in the current run."""
+        self._services_to_prescale: set[str] = set()
+        """The services whose MeshService defines the policy in the current run, and does not turn `prescale` off."""
         self._postponed_services: set[str] = set()
         """The services whose policy the current run has not written, because another writer was faster."""
 
@@ -83,6 +89,7 @@ class ServiceReconciler:
             return RETRY_INTERVAL_SECONDS
         self._registry_failure = self._cluster.name_failure
         self._services_setting_allow = set()
+        self._services_to_prescale = set()
         self._postponed_services = set()
         try:
             snapshot = await self._shared_snapshot.read()
@@ -102,6 +109,7 @@ class ServiceReconciler:
             with self._errors.isolate(_describe(mesh_service)):
                 results.append((mesh_service, self._apply(mesh_service, desired_policies)))
         route_updates = self._splits.apply(desired_policies, snapshot, self._errors)
+        waiting = await self._hold_back_traffic(desired_policies, snapshot)
 
         written_policies = await self._write_changed_policies(desired_policies, snapshot)
         for mesh_service, (accepted, ready) in results:
@@ -112,7 +120,9 @@ class ServiceReconciler:
                 with self._errors.isolate(_describe(mesh_service)):
                     await self._report_replaced_values(mesh_service, snapshot.get_policy(service_id), policy)
             with self._errors.isolate(_describe(mesh_service)):
-                await self._write_status(mesh_service, accepted, ready)
+                await self._write_status(
+                    mesh_service, accepted, waiting.get(service_id, ready) if ready.is_true else ready
+                )
         # After a registry failure, the HTTPRoutes keep their old status. Its outdated `observedGeneration` shows that
         # the weights are not in effect yet.
         if self._registry_failure is None and not self._postponed_services:
@@ -120,7 +130,32 @@ class ServiceReconciler:
                 with self._errors.isolate(update.path):
                     await self._cluster.api.set_status(update.path, update.resource_version, update.status)
         self._errors.flush()
-        return self._errors.get_next_delay()
+        delay = self._errors.get_next_delay()
+        return min(delay, RENEWAL_INTERVAL_SECONDS) if waiting else delay
+
+    async def _hold_back_traffic(self, desired: dict[str, Policy | None], snapshot: Snapshot) -> dict[str, Condition]:
+        """Keep the present shares in each policy that lacks replicas, and return those services' `Ready` conditions."""
+        waiting = {}
+        for service_id in sorted(self._services_to_prescale):
+            policy, old_policy = desired[service_id], snapshot.get_policy(service_id)
+            if policy is None or self._registry_failure is not None:
+                continue
+            # The split of an HTTPRoute or a Rollout is never held back, because their controllers set the pace.
+            has_own_split = all(owner.kind == "MeshService" for owner in (*policy.owners, *old_policy.owners))
+            own_change = policy if has_own_split else replace(policy, split=old_policy.split)
+            try:
+                shortages = await prescale(self._registry, snapshot, own_change, self._clock.mesh_ms())
+            except RegistryUnavailableError as error:
+                self._report_unavailable(error)
+                continue
+            if shortages:
+                split = old_policy.split if has_own_split else policy.split
+                desired[service_id] = replace(
+                    policy, current=old_policy.current, weights=old_policy.weights, split=split
+                )
+                message = f"{', and '.join(map(str, shortages))}: to move the traffic now, set `prescale: false`"
+                waiting[service_id] = Condition(is_true=False, reason="WaitingForReplicas", message=message)
+        return waiting
 
     async def _write_changed_policies(
         self, desired: Mapping[str, Policy | None], snapshot: Snapshot
@@ -194,6 +229,8 @@ class ServiceReconciler:
             )
             owner = Owner(kind="MeshService", namespace=namespace, name=resource_name, cluster=self._cluster.name)
             desired_policies[service_id] = replace(policy, owners=(owner,))
+            if spec.prescale is not False:
+                self._services_to_prescale.add(service_id)
             if route.sets_allow:
                 self._services_setting_allow.add(service_id)
         ready = self._get_ready_condition(mesh_service, spec)

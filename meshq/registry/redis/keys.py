@@ -28,6 +28,7 @@ class RegistryKeys:
         self.broadcast_keys = {
             BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:activations",
             BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:decisions",
+            BroadcastChannel.RESERVATIONS: f"mq:{{{mesh}:}}:reservations",
             BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
         }
         """The stream key of each broadcast channel. A service's Redis user can write only to the activations stream."""

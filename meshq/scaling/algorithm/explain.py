@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
-from meshq.scaling.algorithm.queueing_model import MeasuredLoad, ReplicaEstimates
+from meshq.scaling.algorithm.queueing_model import MeasuredLoad, ReplicaEstimates, unrounded_replicas_for_arrival_rate
 
 INITIAL_DECISION = Decision(desired=None, reason="no statistics have been collected yet", stale=True)
 
@@ -45,6 +45,14 @@ def build_adopted_decision(decision: Decision, replicas: int) -> Decision:
     """Return `decision` with the replica count chosen by another replica of `meshq signals`."""
     reason = "adopted from another replica of `meshq signals`, which has a longer history"
     return replace(decision, desired=replicas, reason=reason, limited_by="", stale=False)
+
+
+def explain_reservation(decision: Decision, reserved_replicas: int) -> Decision:
+    """Name a reservation as the reason for `decision`, if it has set the count by acting as the policy's minimum."""
+    if decision.desired != reserved_replicas or decision.limited_by not in ("min", "stabilization"):
+        return decision
+    reason = f"{_format_replicas(reserved_replicas)} reserved for traffic that a route change moves to this version"
+    return replace(decision, reason=reason, limited_by="reserved")
 
 
 def _describe_missing_data(sample: Sample) -> str:
@@ -101,7 +109,14 @@ def build_decision(
         reason = f"{reason}; {describe_reasons(admission_reasons)}"
     if estimates.required_replicas > 1 and AdmissionReason.DEFAULT_LIMIT in sample.admission_reasons:
         reason = f"{reason}; {describe_reasons([AdmissionReason.DEFAULT_LIMIT])}"
-    return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
+    return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms), _get_demand(load, estimates))
+
+
+def _get_demand(load: MeasuredLoad | None, estimates: ReplicaEstimates) -> float | None:
+    """Return `Decision.demand`. It excludes the backlog, which stays in its queue when traffic moves."""
+    if load is None:
+        return None
+    return max(min(unrounded_replicas_for_arrival_rate(load), estimates.for_arrivals), estimates.for_in_flight)
 
 
 def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:

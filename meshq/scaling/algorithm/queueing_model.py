@@ -88,10 +88,12 @@ def replicas_for_arrival_rate(load: MeasuredLoad) -> int:
 
     That is the tail of the M/M/n waiting time, with the Allen-Cunneen correction 2 / (1 + v).
     """
+    return round_up(unrounded_replicas_for_arrival_rate(load))
+
+
+def unrounded_replicas_for_arrival_rate(load: MeasuredLoad) -> float:
     offered_load = load.arrival_rate * load.service_seconds
-    if offered_load <= 0:
-        return 0
-    return round_up(_required_slots(offered_load, load) / load.slots)
+    return _required_slots(offered_load, load) / load.slots if offered_load > 0 else 0.0
 
 
 def _required_slots(offered_load: float, load: MeasuredLoad) -> float:

@@ -116,7 +116,7 @@ class MeshServiceScaling:
 
     async def _start_if_changed(self, service: str, target: ScaleTarget) -> str:
         """Activate a workload until its template has run. Return the hash of the template that last ran, or ""."""
-        template = self._workloads[target.namespace][service][target._replace(share=1.0)]
+        template = self._workloads[target.namespace][service][target._replace(share=1.0, reserved_replicas=0)]
         mesh_service = self._mesh_services.objects.get((target.namespace, service), {})
         started_hash = self._started_hashes.get(target.description) or _get_started_hash(mesh_service, target)
         if started_hash == template.hash:
@@ -169,18 +169,23 @@ class MeshServiceScaling:
             same_topic = [other for other in workloads if other.topic == target.topic]
             same_side = [other.description for other in same_topic if sides[other] == side]
             share = 1.0
+            reserved = 0
             if split:
-                share = order_by_weight(split)[side].weight / sum(entry.weight for entry in split)
+                subset = order_by_weight(split)[side]
+                share = subset.weight / sum(entry.weight for entry in split)
+                reserved = self._sampler.reservations.get_replicas(target.topic, str(subset))
             if len(same_side) > 1:
                 message = (
                     f"{' and '.join(same_side)} run {format_topic(target.topic)}, but meshq computes one replica count "
                     "for each major version: remove all but one of them, or set a split between them"
                 )
                 outcomes.append(Outcome(ScalingState.FAILED, message))
-            elif not share:  # whoever deploys the canary decides whether it runs
+            elif not (share or reserved):  # whoever deploys the canary decides whether it runs
                 outcomes.append(Outcome(ScalingState.ACTIVE, f"{target.description} has weight 0, and is not scaled"))
             else:
-                targets.append(target._replace(share=share) if len(same_topic) > 1 else target)
+                targets.append(
+                    target._replace(share=share, reserved_replicas=reserved) if len(same_topic) > 1 else target
+                )
                 waiting = Outcome(ScalingState.PENDING, f"{target.description} has no scaling decision yet")
                 outcomes.append(self._scaler.get_outcome(target) or waiting)
         return targets, outcomes

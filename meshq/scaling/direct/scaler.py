@@ -203,7 +203,7 @@ class DirectScaler:
         """Apply the target's decision, or return None if there is none yet. Raises KubernetesApiError."""
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
-            desired_replicas = round_up(signal.decision.desired * target.share)
+            desired_replicas = max(round_up(signal.decision.desired * target.share), target.reserved_replicas)
             may_only_scale_up = signal.may_only_scale_up
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
             desired_replicas = 1

@@ -38,6 +38,7 @@ from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.tasks import run_with_timeout
 from meshq.scaling.decision_table import DecisionTable
 from meshq.scaling.replication import DecisionReplicator
+from meshq.scaling.reservations import Reservations
 from meshq.scaling.sampling.sample_builder import Observation, SampleBuilder
 from meshq.scaling.sampling.workloads import SampleAggregator, Workload, list_aggregate_workloads, list_workloads
 from meshq.scaling.scale_to_zero import ScaleToZeroTracker
@@ -86,11 +87,12 @@ class Sampler:
         """Duration of the last evaluation; None before the first."""
         self.first_snapshot_event = asyncio.Event()
         """Set once the registry has been read. Until then, this process has at most an inherited snapshot."""
+        self.reservations = Reservations(self.registry, self.clock)
         self._registry_available_since: float | None = None
         self._sample_builder = SampleBuilder()
         self._aggregator = SampleAggregator()
         self._scale_to_zero_tracker = ScaleToZeroTracker()
-        self._decision_table = DecisionTable(self._get_policy, self.initially_zero)
+        self._decision_table = self._create_decision_table()
         self._recovery = SnapshotRecovery()
         """Fills in data that the registry has lost from earlier snapshots. `_restorer` writes that data back."""
         self._absent_subscribers = EMPTY_SNAPSHOT
@@ -104,6 +106,14 @@ class Sampler:
         """The current error message of each failing data source."""
         self._change_callbacks: list[Callable[[str], None]] = []
         self._on_evaluation: Callable[[float], None] = lambda seconds: None
+
+    def _create_decision_table(self) -> DecisionTable:
+        return DecisionTable(self._get_policy, self.initially_zero, self.reservations.get_replicas)
+
+    def get_fallback_policies(self, service: str) -> dict[int, ScalingPolicy]:
+        """Return the result of `fallback_policy` for each of the service's major versions that has one."""
+        workloads = (workload for workload in list_workloads(self.snapshot) if workload.service == service)
+        return {workload.major: policy for workload in workloads if (policy := self.fallback_policy(workload))}
 
     def get_signal(self, topic: str) -> ScalingSignal | None:
         return self._decision_table.get_signal(topic)
@@ -185,7 +195,7 @@ class Sampler:
             self._query("reports", self.registry.reports.get_reports),
             self._query("overflows", self.registry.reports.get_overflows),
             self._count_waiting_jobs(),
-            self._poll_sibling_decisions(),
+            asyncio.gather(self._poll_sibling_decisions(), self._poll_reservations()),
         )
         if snapshot is None:
             self._registry_available_since = None
@@ -193,7 +203,7 @@ class Sampler:
             self._recovery.on_snapshot(snapshot, self.clock.monotonic())
             if not self.first_snapshot_event.is_set():
                 # Inherited replica counts may be too low, and would cause a scale-down once the decisions are fresh.
-                self._decision_table = DecisionTable(self._get_policy, self.initially_zero)
+                self._decision_table = self._create_decision_table()
                 self.first_snapshot_event.set()
             if self._registry_available_since is None:
                 self._registry_available_since = self.clock.monotonic()
@@ -204,9 +214,7 @@ class Sampler:
             # Adopt them before any await, so that no client sees this process's own decisions.
             self._decision_table.adopt(broadcast.desired_by_topic)
         else:
-            await run_with_timeout(
-                self._replicator.publish(self._decision_table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS
-            )
+            await run_with_timeout(self._publish_decisions(), QUERY_TIMEOUT_SECONDS)
         self._decision_table.record_decisions()
         self.evaluation_seconds = self.clock.monotonic() - started_at
         self._on_evaluation(self.evaluation_seconds)
@@ -278,6 +286,13 @@ class Sampler:
                     return await self.job_store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms())
         return None
 
+    async def _publish_decisions(self) -> None:
+        await self._replicator.publish(self._decision_table.get_fresh_decisions(), self._decision_table.get_demands())
+
+    async def _poll_reservations(self) -> None:
+        with suppress(RegistryUnavailableError):
+            await run_with_timeout(self.reservations.refresh(), QUERY_TIMEOUT_SECONDS)
+
     async def _poll_sibling_decisions(self) -> None:
         with suppress(RegistryUnavailableError):
             await run_with_timeout(self._replicator.receive(timeout=0), QUERY_TIMEOUT_SECONDS)
@@ -326,7 +341,7 @@ class Sampler:
         if workload_name is not None:
             logger.info("scaling %s from zero because a message arrived", names.format_topic(topic))
             self._notify(workload_name)
-            await self._replicator.publish(self._decision_table.get_fresh_decisions())
+            await self._publish_decisions()
 
     async def _is_paused(self, topic: str) -> bool:
         """Query the registry, because the pause may be newer than the last sample. Return False if that fails."""

@@ -452,6 +452,12 @@ spec:
                       versions: `{"1": {max: 2}}`.'
                 description: 'The autoscaling targets: `{min: 0, max: 20, wait: 10s}`.'
                 nullable: true
+              prescale:
+                type: boolean
+                nullable: true
+                description: 'Whether a change of `route` waits until a version that
+                  gains traffic is scaled up for it. Default: true. It applies only
+                  with `scale`. Set it to false for an immediate rollback.'
             description: The access, route and scaling policy of the service
               that has this resource's name. Each block is optional.
             nullable: true

@@ -48,7 +48,8 @@ async def find_targets(cluster: FakeCluster, snapshot: Snapshot = EMPTY_SNAPSHOT
         set_discovered_targets=lambda targets: found.set_result(targets) if targets else None,
         get_outcome=lambda _: None,
     )
-    sampler = SimpleNamespace(snapshot=snapshot, registry_available_seconds=None)
+    reservations = SimpleNamespace(get_replicas=lambda topic, subset: 0)
+    sampler = SimpleNamespace(snapshot=snapshot, registry_available_seconds=None, reservations=reservations)
     task = asyncio.create_task(MeshServiceScaling(cluster, cast(Any, sampler), cast(Any, scaler)).run())
     futures: list[asyncio.Future[Any]] = [task, found]
     await asyncio.wait(futures, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
