@@ -182,16 +182,16 @@ spec:
                   sticky:
                     type: string
                     nullable: true
-                    description: 'Sticky routing: `header:X-User` sends all requests
-                      with the same value of that header to the same version.'
+                    description: 'Sticky routing: all requests with the same value
+                      of `header:X-User` or `cookie:session` go to the same version.'
                   affinity:
                     type: string
                     nullable: true
                     description: Session affinity for request-reply calls, which
                       keeps each session on one instance. With `client`, a
                       session is a calling instance or, at the gateway, a client
-                      address. With `header:X-Session`, it is a value of that
-                      header.
+                      address. With `header:X-Session` or `cookie:session`, it
+                      is a value of that header or cookie.
                   outlierDetection:
                     type: boolean
                     nullable: true
@@ -452,6 +452,12 @@ spec:
                       versions: `{"1": {max: 2}}`.'
                 description: 'The autoscaling targets: `{min: 0, max: 20, wait: 10s}`.'
                 nullable: true
+              prescale:
+                type: boolean
+                nullable: true
+                description: 'Whether a change of `route` waits until a version that
+                  gains traffic is scaled up for it. Default: true. It applies only
+                  with `scale`. Set it to false for an immediate rollback.'
             description: The access, route and scaling policy of the service
               that has this resource's name. Each block is optional.
             nullable: true
