@@ -143,7 +143,9 @@ class Server:
             await waits.load_values(self._member, attempt)
         for child in message.children:
             parent_id = message_id if child.parent else ""
-            while (await submit(self._cluster, self._member, child, parent_id=parent_id)).status != 202:
+            while (status := (await submit(self._cluster, self._member, child, parent_id=parent_id)).status) != 202:
+                if status == 410:  # it was cancelled, so its key stays refused
+                    return 400
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         if message.waits_for_children and not await run_with_timeout(
             self._wait_for_children(attempt), MAX_WAIT_SECONDS

@@ -184,7 +184,7 @@ def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
     """Return a warning if any messages in the mesh are delayed, else "".
 
     The warning cannot be limited to one version, because queue statistics do not show where a delayed message is going.
-    It covers the messages that `find_job_obstacles` misses: events, cancelled jobs, and jobs that the history lacks.
+    It covers the messages that `find_job_obstacles` misses: events, jobs that have ended, and jobs that the history lacks.
     """
     parsed_queues = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
     counts = [stats.ready for stats, name in parsed_queues if name is not None and name.kind == "delay"]
