@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from meshq.core.names import format_service
 from meshq.core.registry.current_version import count_ready_instances, get_default_weights
-from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import LIVE_STATES, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, Subset
 from meshq.core.scaling.model import ScalingPolicy, round_up
 from meshq.core.traffic.routing import select_weights
@@ -53,6 +53,11 @@ class _Destination(NamedTuple):
         return sum(instance.state is InstanceState.READY for instance in self.instances)
 
     @property
+    def serving(self) -> int:
+        """Includes the suspect instances, because a Redis failover can make all of them so."""
+        return sum(instance.state in LIVE_STATES for instance in self.instances)
+
+    @property
     def workloads(self) -> set[str]:
         return {instance.workload or instance.id for instance in self.instances}
 
@@ -62,8 +67,8 @@ class _Destination(NamedTuple):
         Above the minimum, the autoscaler keeps every replica for a reason, such as recent bursts. At the minimum, the
         replicas may be almost idle.
         """
-        replicas: float = self.ready
-        if self.demand is not None and self.ready <= max(1, 0 if scaling is None else scaling.min):
+        replicas: float = self.serving
+        if self.demand is not None and self.serving <= max(1, 0 if scaling is None else scaling.min):
             replicas = min(self.demand, replicas)
         return replicas * (1 - self.new_share / self.old_share)
 
@@ -112,7 +117,7 @@ def _compute_needs(
         sources = [
             each
             for each in destinations
-            if each.new_share < each.old_share and each.ready and each.workloads.isdisjoint(destination.workloads)
+            if each.new_share < each.old_share and each.serving and each.workloads.isdisjoint(destination.workloads)
         ]
         if sources:
             part = (destination.new_share - destination.old_share) / total_gain

@@ -88,6 +88,10 @@ def test_nothing_is_needed_if_waiting_cannot_help(instances: list[Instance]) -> 
     assert get_needs(instances, V1, V2, {1: 6, 2: 6}) == {}
 
 
+def test_replicas_whose_heartbeats_have_missed_a_redis_failover_still_count_as_serving() -> None:
+    assert get_needs(pods("1.0.0", 6, InstanceState.SUSPECT) + pods("2.0.0", 1), V1, V2, {}) == {2: 6}
+
+
 def test_side_of_a_split_needs_its_share_if_only_the_weights_change() -> None:
     instances = pods("1.0.0", 6) + pods("1.1.0", 1) + pods("2.0.0", 3)
 
