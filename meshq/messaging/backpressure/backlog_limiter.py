@@ -29,6 +29,8 @@ TENANT_RESERVE = 0.1
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
 """Number of consecutive polls without a message sent to a queue, after which its length is no longer polled."""
+MAX_UNCHANGED_POLLS = 8
+"""After this many polls, an unchanged reading is no longer taken for an old report."""
 MAX_TRACKED_QUEUES = 1000
 STATS_TIMEOUT_SECONDS = 10.0
 MAX_REPORTS_PER_SECOND = 100
@@ -40,17 +42,19 @@ class _Growth:
     """Estimates the jobs that busy tenants have added to a backlog since its last reading, which can be many seconds old."""
 
     reading: int | None = None
+    unchanged_polls: int = 0
     sent_count: int = 0
     waiting_share: float = 0.0
     """How many of the jobs that were sent between the last two readings have stayed in the backlog."""
 
     def update(self, reading: int) -> None:
-        if reading == self.reading:
+        if reading == self.reading and self.unchanged_polls < MAX_UNCHANGED_POLLS:
+            self.unchanged_polls += 1
             return
         if self.reading is not None and (self.sent_count or reading < self.reading / 2):
             self.waiting_share = min(1.0, max(0.0, (reading - self.reading) / (self.sent_count or 1)))
         self.reading = reading
-        self.sent_count = 0
+        self.unchanged_polls = self.sent_count = 0
 
     @property
     def unread_count(self) -> int:

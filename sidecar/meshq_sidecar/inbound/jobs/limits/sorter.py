@@ -246,10 +246,11 @@ class BacklogSorter:
     def _has_unearned_level(self, message: Message) -> bool:
         """Return whether a job's sender has forgotten jobs of its tenant that still wait.
 
-        A steady stream of such jobs would keep the lanes full, and starve the lower levels.
+        A steady stream of such jobs would keep the lanes full, and starve the lower levels. A scheduled run is no such
+        stream, and the scheduler would take it for lost if it stayed in the queue while later jobs start.
         """
         level = message.handle.delivery.priority
-        if level == get_lowest_level(level):
+        if level == get_lowest_level(level) or message.request.durable_options.scheduled_ms:
             return False
         lane = self._lanes.find_long_lane(message.request, message.handle.delivery.queue)
         age_seconds = (self._clock.mesh_ms() - message.request.durable_options.accepted_ms) / 1000

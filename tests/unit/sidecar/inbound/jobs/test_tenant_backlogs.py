@@ -60,6 +60,24 @@ async def test_scheduled_run_passes_a_backlog(harness: Harness) -> None:
     assert b"1" in await list_next_starts(harness, ocr, 40)
 
 
+async def test_schedule_skips_while_its_run_waits_in_an_old_backlog_of_its_own_tenant(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sorter, "HALF_LIFE_SECONDS", 30)
+    shop, _ = await start(harness, seconds=5)
+    for _ in range(120):
+        await shop.send("ocr")
+    await asyncio.sleep(40)
+
+    await harness.set_route("ocr", limits=TURNS, schedules=[{"name": "compact", "cron": "* * * * *", "path": "/c"}])
+    for _ in range(8):  # these start before the run, although they were sent after it
+        await try_send(shop, "small")
+        await asyncio.sleep(30)
+
+    jobs = (await harness.cli("jobs", "list", "ocr", "--state", "queued", "--limit", "200", "-o", "json")).json()
+    assert [job["path"] for job in jobs].count("/c") == 1
+
+
 async def test_replay_passes_a_backlog(harness: Harness) -> None:
     shop, ocr = await start(harness)
     ocr.app.respond_with(400)
@@ -103,10 +121,10 @@ async def test_high_job_passes_the_levels_of_a_removed_limit(harness: Harness) -
     assert await list_next_starts(harness, ocr, 1) == [b"urgent"]
 
 
-async def test_older_broker_gets_no_levels(harness: Harness) -> None:
+async def test_older_broker_gets_no_levels(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, ocr = await start(harness)
     await ocr.api("POST /v1/self/pause")
-    shop.broker.priority_support = PrioritySupport.TWO_LEVELS
+    monkeypatch.setattr(shop.broker, "priority_support", PrioritySupport.TWO_LEVELS)
 
     with harness.faults.hold_publishes(shop) as fault:
         harness.spawn(try_send(shop, "small"))
@@ -149,5 +167,37 @@ async def test_busy_tenant_is_not_rejected_while_the_service_keeps_up(harness: H
     for _ in range(80):
         statuses += await try_send(shop, "huge", 5)
         await asyncio.sleep(0.1)
+
+    assert set(statuses) == {202}
+
+
+async def test_import_that_keeps_retrying_does_not_use_up_the_reserve(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(levels, "HALF_LIFE_SECONDS", 60)
+    shop, ocr = await start(harness, backlogLimit=100)
+    await ocr.api("POST /v1/self/pause")
+    await try_send(shop, "huge", 100)
+    await asyncio.sleep(3)
+
+    statuses = []
+    for _ in range(200):
+        statuses += await try_send(shop, "huge")
+        await asyncio.sleep(1)
+
+    assert (set(statuses), await try_send(shop, "small")) == ({429}, [202])
+
+
+async def test_busy_tenant_is_not_rejected_beside_a_backlog_that_has_stopped_growing(harness: Harness) -> None:
+    shop, _ = await start(harness, seconds=0.005, backlogLimit=200, limits=[*TURNS, {"path": "/slow", "rate": "1/h"}])
+    for _ in range(100):
+        await shop.send("ocr", "POST /slow")
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(6)
+
+    statuses = []
+    for _ in range(200):
+        statuses += await try_send(shop, "busy")
+        await asyncio.sleep(0.25)
 
     assert set(statuses) == {202}
