@@ -149,6 +149,15 @@ def test_full_redis_may_forget_only_a_job_that_is_cancelled_meanwhile(
     assert list_verdicts(check_final_states(History([fault], [job], [], {job.message_id: state}))) == [verdict]
 
 
+@pytest.mark.parametrize(
+    ("full_since", "body", "verdict"), [(144, b"", "excused"), (144, b"result", "violation"), (200, b"", "violation")]
+)
+def test_full_redis_may_forget_only_a_success_without_content(full_since: float, body: bytes, verdict: str) -> None:
+    job = JOB._replace(sender=JOB.sender._replace(body=body))
+    fault = make_fault("redis-full", since=full_since, level="worse")
+    assert list_verdicts(check_final_states(History([fault], [job], [SUCCESS], {job.message_id: "404"}))) == [verdict]
+
+
 SIGNALLED = JOB._replace(sender=JOB.sender._replace(wait_seconds=90), signal=Signal(110, 111, statuses=(0, 204)))
 WAIT = SUCCESS._replace(ended_at=101, has_succeeded=False, values={}, saved_payment="p", has_waited=True)
 RESUMPTION = SUCCESS._replace(started_at=112, ended_at=113, values={"payment": "p", "approval": JOB.id})
