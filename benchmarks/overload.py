@@ -9,6 +9,9 @@ cases:
   stall    recovery after the app was suspended
   restart  recovery after the app was killed
   drain    the rate at which a backlog drains
+
+  explicit, captured, gateway
+           successful calls and recovery when a cgroup confines the calling sidecar or the gateway (needs root)
 """
 
 import argparse
@@ -26,10 +29,12 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
+from benchmarks import network, overload_cpu, page
 from benchmarks import overload_cases as cases
-from benchmarks import page
+from benchmarks.cpu_limit import can_limit_cpu
 from benchmarks.measure import Host
 from benchmarks.overload_cases import Result
+from benchmarks.overload_cpu import PATH_TITLES, CpuResult
 from benchmarks.overload_report import CASE_TITLES, FAULTS, MESHQ, SWEEPS, Row, format_result, format_rows, write_plot
 from benchmarks.overload_systems import MeshSystem, NginxSystem, Target
 from benchmarks.rounds import NGINX, BenchEnvironment, start_environment
@@ -38,6 +43,8 @@ from tests.support import ROOT
 
 RESULTS_DIR = Path(__file__).parent / "results"
 PLOT = ROOT / "docs" / "images" / "benchmark-overload.svg"
+
+ALL_CASES = [*CASE_TITLES, *PATH_TITLES]
 
 Systems = Mapping[str, MeshSystem | NginxSystem]
 
@@ -92,7 +99,7 @@ def _run_app_sweep(systems: Systems, callers: int, instances: int, loads: list[f
 
 
 def _run_cases(stack: ExitStack, systems: Systems, callers: int, arguments: argparse.Namespace) -> Iterator[Row]:
-    selected = set(arguments.cases)
+    selected = set(arguments.cases) & CASE_TITLES.keys()
     if selected & {"mesh", *FAULTS}:
         selected.add("peak")
     loads = sorted(arguments.loads)
@@ -123,6 +130,13 @@ def _run_cases(stack: ExitStack, systems: Systems, callers: int, arguments: argp
                 yield build_row(case, results=results, capacity=peak, load=load)
 
 
+def _run_cpu_cases(bench: BenchEnvironment, arguments: argparse.Namespace) -> Iterator[CpuResult]:
+    checkouts = {MESHQ: ROOT, **{checkout.name: checkout for checkout in arguments.compare}}
+    for path in filter(PATH_TITLES.__contains__, arguments.cases):
+        for system, checkout in checkouts.items():
+            yield from overload_cpu.measure(bench, system, checkout, path, arguments.millicores, arguments.timeouts)
+
+
 def _parse_checkout(text: str) -> Path:
     checkout = Path(text).resolve()
     if not (checkout / "sidecar" / "meshq_sidecar").is_dir():
@@ -135,22 +149,29 @@ def _parse_checkout(text: str) -> Path:
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_list = partial(parser.add_argument, nargs="+")
-    add_list("--cases", choices=CASE_TITLES, default=list(CASE_TITLES))
+    add_list("--cases", choices=ALL_CASES, default=ALL_CASES)
     add_list("--callers", type=int, default=[1, 8], help="numbers of calling sidecars")
     add_list("--instances", type=int, choices=(1, 2, 4, 8), default=[1, 4], help="for the app case")
     add_list("--loads", type=float, default=[0.5, 1, 1.5, 3], help="multiples for the app and mesh cases")
     add_list("--compare", type=_parse_checkout, default=[], metavar="CHECKOUT", help="also run these sidecars")
+    add_list("--timeouts", type=float, default=[1, 30], help="the client's, in seconds, for the confined cases")
+    parser.add_argument("--millicores", type=int, default=100, help="the CPU limit of the confined cases")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of the peak case")
     parser.add_argument("--no-nginx", action="store_true")
     parser.add_argument("--publish", action="store_true", help="update the benchmarks page and its plot")
     arguments = parser.parse_args()
-    if arguments.publish and set(arguments.cases) != set(CASE_TITLES):
-        parser.error("--publish needs all cases")
+    selected = set(arguments.cases)
+    if arguments.publish and selected not in (set(ALL_CASES), set(CASE_TITLES), set(PATH_TITLES)):
+        parser.error("--publish needs all confined cases, all others, or both")
+    if selected & PATH_TITLES.keys() and not can_limit_cpu():
+        parser.error(f"the confined cases need root and cgroups; the others are: --cases {' '.join(CASE_TITLES)}")
     return arguments
 
 
 def main() -> None:
     arguments = _parse_arguments()
+    if "captured" in arguments.cases:
+        network.enter_network_namespace()
     # Exit normally, to stop child processes and remove temporary directories.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -160,8 +181,20 @@ def main() -> None:
     date = time.strftime("%Y-%m-%d")
     setup = f"Measured on {date} with Python {platform.python_version()}, on {page.describe_hardware()}."
     rows: list[Row] = []
+    cpu_results: list[CpuResult] = []
+
+    def save() -> None:
+        """Called after every result, so that an interrupted run keeps them."""
+        document = {"setup": setup, "rows": list(map(Row._asdict, rows)), "confined": cpu_results}
+        file.write_text(json.dumps(document, default=asdict))
+
     with start_environment(cases.SWEEP_SECONDS) as bench:
-        for callers in arguments.callers:
+        for result in _run_cpu_cases(bench, arguments):
+            summary = f"{result.system} {result.goodput:,.0f}/s of {result.peak:,.0f}/s"
+            print(f"{result.path} timeout={result.timeout:g}: {summary}", file=sys.stderr)
+            cpu_results.append(result)
+            save()
+        for callers in arguments.callers if CASE_TITLES.keys() & arguments.cases else ():
             with ExitStack() as stack:
                 systems = _start_systems(stack, bench, callers, arguments)
                 for row in _run_cases(stack, systems, callers, arguments):
@@ -169,16 +202,19 @@ def main() -> None:
                     summary = "; ".join(f"{system} {format_result(row, system)}" for system in row.results)
                     print(f"{label}: {summary}", file=sys.stderr)
                     rows.append(row)
-                    # After every row, so that an interrupted run keeps its results.
-                    document = {"setup": setup, "rows": list(map(Row._asdict, rows))}
-                    file.write_text(json.dumps(document, default=asdict))
+                    save()
 
-    table = f"{format_rows(rows)}\n\n{setup}\n"
-    file.with_suffix(".md").write_text(table)
-    print(f"\n{table}\nResults: {file.with_suffix('.*')}")
+    table = f"{format_rows(rows)}\n\n{setup}\n" if rows else ""
+    cpu_setup = f"{setup} The CPU limit was {arguments.millicores}m."
+    cpu_table = f"{overload_cpu.format_results(cpu_results)}\n\n{cpu_setup}\n" if cpu_results else ""
+    tables = "\n".join(filter(None, (table, cpu_table)))
+    file.with_suffix(".md").write_text(tables)
+    print(f"\n{tables}\nResults: {file.with_suffix('.*')}")
     if sweep_rows := [row for row in rows if row.case in SWEEPS]:
         write_plot(sweep_rows, file.with_suffix(".svg"))
-    if arguments.publish:
+    if arguments.publish and cpu_table:
+        page.replace_blocks(page.PAGE, {"overload-cpu": f"\n{cpu_table}"})
+    if arguments.publish and table:
         PLOT.write_bytes(file.with_suffix(".svg").read_bytes())
         image = f"![Successful calls against offered load](../images/{PLOT.name})"
         page.replace_blocks(page.PAGE, {"overload": f"\n{image}\n\n{table}"})

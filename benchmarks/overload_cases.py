@@ -69,7 +69,7 @@ def _measure(
     return Result(value, p50_ms, 1000 * client.max_lag, cpu, client.timeline)
 
 
-def _get_success_rate(timeline: Sequence[Interval]) -> float:
+def get_success_rate(timeline: Sequence[Interval]) -> float:
     return fmean(interval.successes for interval in timeline) / INTERVAL_SECONDS
 
 
@@ -94,7 +94,7 @@ def wait_until_idle(target: Target) -> None:
 def measure_peak(target: Target) -> Result:
     def run(client: LoadClient) -> float:
         client.run(seconds=1.5, concurrency=PEAK_CONCURRENCY)
-        return _get_success_rate(client.timeline[1:])
+        return get_success_rate(client.timeline[1:])
 
     return _measure(target, run)
 
@@ -102,7 +102,7 @@ def measure_peak(target: Target) -> Result:
 def measure_goodput(target: Target, rate: float, seconds: int = SWEEP_SECONDS) -> Result:
     def run(client: LoadClient) -> float:
         client.run(seconds, generate_arrivals(rate, seconds))
-        return _get_success_rate(client.timeline[round(SWEEP_RAMP_SECONDS / INTERVAL_SECONDS) :])
+        return get_success_rate(client.timeline[round(SWEEP_RAMP_SECONDS / INTERVAL_SECONDS) :])
 
     return _measure(target, run, SWEEP_TIMEOUT_SECONDS, pool_size=round(rate * SWEEP_TIMEOUT_SECONDS))
 

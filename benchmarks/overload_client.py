@@ -13,6 +13,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 
 from benchmarks.measure import BODY
 from tests.support.servers.processes import LOOPBACK
@@ -34,7 +35,7 @@ class Interval:
     arrivals: int = 0
     successes: int = 0
     failures: dict[str, int] = field(default_factory=dict)
-    """Counts by status and error code, or by `late` (200 after the timeout), `closed` or `unsent`."""
+    """Counts by status and error code, or by `late` (200 after the timeout), `timeout`, `closed` or `unsent`."""
     in_flight: int = 0
     """The calls without a response at the end of the interval."""
 
@@ -60,16 +61,20 @@ class LoadClient:
     """Sends the calls of one measurement. All times are in seconds from the start of `run`.
 
     A call succeeds if its body is echoed within `timeout` of its scheduled arrival. The client sends the timeout as
-    `Meshq-Timeout`, and waits for a late response instead of disconnecting.
+    `Meshq-Timeout`. It waits for a late response, unless it `disconnects` at the timeout.
     """
 
-    def __init__(self, ports: Sequence[int], path: str, timeout: float) -> None:
+    def __init__(
+        self, ports: Sequence[int], path: str, timeout: float, host: str = LOOPBACK, *, disconnects: bool = False
+    ) -> None:
         self.timeline: list[Interval] = []
         self.latencies: list[float] = []
         """The latency of each successful call."""
         self.max_lag = 0.0
         """The longest delay between a scheduled arrival and its request. If it is high, the client was out of CPU."""
+        self._host = host
         self._ports = ports
+        self._disconnects = disconnects
         self._timeout = timeout
         self._request = (
             f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -93,7 +98,7 @@ class LoadClient:
                 self._idle[port].append(self._connect(port))
                 if remaining % _CONNECT_BATCH_SIZE == 0:
                     # Any response shows that the server has accepted the earlier connections.
-                    with socket.create_connection((LOOPBACK, port), timeout=30) as probe:
+                    with socket.create_connection((self._host, port), timeout=30) as probe:
                         probe.sendall(b"GET /v1/self HTTP/1.1\r\nHost: localhost\r\n\r\n")
                         probe.recv(65536)
 
@@ -128,6 +133,8 @@ class LoadClient:
                 while pending_arrivals and pending_arrivals[0] <= now:
                     self.max_lag = max(self.max_lag, now - pending_arrivals[0])
                     self._send(rng.choice(self._ports), pending_arrivals.popleft())
+                if self._disconnects:
+                    self._abandon_late_calls(now)
                 wake_at = min(ends_at, pending_arrivals[0]) if pending_arrivals else ends_at
                 for descriptor, mask in self._poller.poll(max(0, started_at + wake_at - time.perf_counter())):
                     connection = self._connections[descriptor]
@@ -144,10 +151,16 @@ class LoadClient:
             for descriptor, mask in ready:
                 self._handle_event(self._connections[descriptor], mask, time.perf_counter() - started_at)
 
+    def _abandon_late_calls(self, now: float) -> None:
+        for connection in list(takewhile(lambda each: now - self._arrived_at[each] > self._timeout, self._arrived_at)):
+            del self._arrived_at[connection]
+            self._count_failure("timeout")
+            self._disconnect(connection)
+
     def _connect(self, port: int) -> _Connection:
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-        sock.connect_ex((LOOPBACK, port))
+        sock.connect_ex((self._host, port))
         self._poller.register(sock, select.EPOLLIN)
         connection = _Connection(sock, port)
         self._connections[sock.fileno()] = connection

@@ -53,6 +53,11 @@ class Target:
     """The processes between the client and the apps, by role."""
 
 
+def get_checkout_settings(checkout: Path) -> dict[str, str]:
+    # Without PYTHONSAFEPATH, the working directory takes precedence over the checkout.
+    return {"PYTHONPATH": f"{checkout}:{checkout}/sidecar", "PYTHONSAFEPATH": "1"}
+
+
 class MeshSystem:
     """The sidecars of one checkout. All its services share the calling sidecars, which `stack` owns."""
 
@@ -65,8 +70,7 @@ class MeshSystem:
         server_pids: Mapping[str, Sequence[int]],
     ) -> None:
         settings = stack.enter_context(mesh.new_mesh(bench))
-        # Without PYTHONSAFEPATH, the working directory takes precedence over the checkout.
-        self._settings = {**settings, "PYTHONPATH": f"{checkout}:{checkout}/sidecar", "PYTHONSAFEPATH": "1"}
+        self._settings = settings | get_checkout_settings(checkout)
         self._server_pids = server_pids
         caller_settings = bench.move_to_other_node(settings) | {"MESHQ_SERVICE": mesh.CALLER}
         self._callers = [self._start_sidecar(stack, caller_settings) for _ in range(callers)]
