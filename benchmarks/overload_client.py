@@ -19,6 +19,7 @@ from benchmarks.measure import BODY
 from tests.support.servers.processes import LOOPBACK
 
 INTERVAL_SECONDS = 0.5
+PROMPT_SECONDS = 1.0
 MAX_CONNECTIONS = 16_000
 """Keeps the client within the ephemeral port range. A call that needs a further connection fails as `unsent`."""
 _CONNECT_BATCH_SIZE = 256
@@ -38,6 +39,8 @@ class Interval:
     """Counts by status and error code, or by `late` (200 after the timeout), `timeout`, `closed` or `unsent`."""
     in_flight: int = 0
     """The calls without a response at the end of the interval."""
+    prompt_arrivals: int = 0
+    """The arrivals that have succeeded within `PROMPT_SECONDS`, in this interval or a later one."""
 
 
 def count_failures(timeline: Iterable[Interval]) -> Counter[str]:
@@ -216,6 +219,9 @@ class LoadClient:
         else:
             self._interval.successes += 1
             self.latencies.append(latency)
+            if latency <= PROMPT_SECONDS:
+                number = int(self._arrived_at[connection] / INTERVAL_SECONDS)
+                (self.timeline[number] if number < len(self.timeline) else self._interval).prompt_arrivals += 1
         del self._arrived_at[connection]
         connection.received = b""
         if b"\r\nconnection: close" in head.lower():

@@ -130,10 +130,12 @@ def _measure_slowest_probe(process: mesh.SidecarProcess, stop: threading.Event) 
 
 
 def _get_recovery_seconds(overload_end: int, timeline: Sequence[Interval]) -> float | None:
-    """Return the time from the interval `overload_end` until the last `RECOVERED_INTERVALS`, if those are healthy."""
-    first = len(timeline) - RECOVERED_INTERVALS
-    is_healthy = all(not each.failures and each.in_flight < each.arrivals for each in timeline[first:])
-    return (first - overload_end) * INTERVAL_SECONDS if first >= overload_end and is_healthy else None
+    """Return the time from the interval `overload_end` until `RECOVERED_INTERVALS` whose calls succeeded promptly."""
+    for first in range(overload_end, len(timeline) - RECOVERED_INTERVALS + 1):
+        intervals = timeline[first : first + RECOVERED_INTERVALS]
+        if sum(each.prompt_arrivals for each in intervals) >= 0.99 * sum(each.arrivals for each in intervals):
+            return (first - overload_end) * INTERVAL_SECONDS
+    return None
 
 
 def _measure_overload(entrance: Entrance, system: str, path: str, timeout: float) -> CpuResult:

@@ -179,7 +179,7 @@ class BackendClient:
         return replace(call, address=address, timeout_ms=timeout_ms, protocol="", capture=options)
 
     def record_shed(self, backend: Address | ServicePort | None, route_label: str) -> None:
-        """Record a request that the `LoadShedder` has not admitted, under its service if that is in the mesh."""
+        """Record a request that is shed for lack of CPU, under its service if that is in the mesh."""
         destination = None if backend is None else self.resolve(backend)
         self._caller.shed(destination if isinstance(destination, Address) else Address(service=""), route_label)
 
@@ -296,7 +296,6 @@ class _DirectCall:
             code = "client-closed"
         else:
             code = get_error_code(response) or str(response.status)
-        self._sender.load_shedder.record_outcome(code)
         self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
         self._sender.journal.record_send(
             message_id=call_id,

@@ -76,6 +76,7 @@ from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.gateway.slots import Slots
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from meshq.messaging.calls.table import MAX_SHARE_PER_SERVICE
+from meshq.runtime.load_shedder import should_shed
 from meshq.runtime.tasks import BackgroundTasks, resolve_future, wait_until_done
 
 logger = logging.getLogger(__name__)
@@ -149,6 +150,10 @@ class GatewayProxy:
         )
 
     def _handle(self, port: int, remote: RemoteEnd, exchange: HttpExchange) -> None:
+        # A rejection must be cheap, so it comes before the task, the forwarding headers and the access checks.
+        if should_shed(exchange.lateness):
+            self._shed(exchange, self._find_rule(port, exchange.request))
+            return
         task = self._tasks.start(self._serve(port, remote, exchange), "serve a request")
         exchange.on_disconnect(task.cancel)
 
@@ -257,11 +262,6 @@ class GatewayProxy:
             exchange.respond(rule.apply_response_policy(response, request.headers))
             return None
 
-        # Before the access checks, because verifying a token can cost more than forwarding the request.
-        if not self._backend_client.sender.load_shedder.admit():
-            self._shed(exchange, rule)
-            return None
-
         headers = forwarding.headers
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
@@ -366,11 +366,12 @@ class GatewayProxy:
         response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
         exchange.respond(self._filter_rejection(port, exchange.request, response))
 
-    def _shed(self, exchange: HttpExchange, rule: CompiledRule) -> None:
-        backend = rule.choose_backend(random.random)
-        self._backend_client.record_shed(None if backend is None else backend.address, rule.name)
+    def _shed(self, exchange: HttpExchange, rule: CompiledRule | None) -> None:
+        backend = None if rule is None else rule.choose_backend(random.random)
+        route_label = "gateway" if rule is None else rule.name
+        self._backend_client.record_shed(None if backend is None else backend.address, route_label)
         response = _OVERLOADED_RESPONSE._replace(headers=_OVERLOADED_RESPONSE.headers.copy())
-        exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
+        exchange.respond(response if rule is None else rule.apply_response_policy(response, exchange.request.headers))
 
     def _reject(self, exchange: HttpExchange, rule: CompiledRule, response: HttpResponse) -> None:
         self._count_rejection(str(response.status))

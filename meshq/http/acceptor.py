@@ -15,11 +15,14 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, cast
+from itertools import islice
+from typing import cast
 
 from meshq.core.http.ip import get_client_id
 from meshq.http.client_index import ClientIndex
+from meshq.http.connection import ABANDONED_AFTER_SECONDS
 from meshq.http.proxy_protocol import parse_client_address, read_header
+from meshq.runtime.request_queue import RequestQueue
 from meshq.runtime.tasks import BackgroundTasks, TimerGroup
 
 log = logging.getLogger(__name__)
@@ -27,8 +30,11 @@ log = logging.getLogger(__name__)
 LISTEN_BACKLOG = 1024
 MAX_SETUPS_PER_ITERATION = 32
 """How many new connections a listener sets up in one event-loop iteration, so that established ones are served too."""
-ABANDONED_AFTER_SECONDS = 0.5
-"""After this wait for its setup, a connection's FIN counts as a disconnect. Ruling out a half-close costs too much."""
+BUSY_TURNS_PER_SETUP = 4
+OVERLOADED_TURNS_PER_SETUP = 32
+"""A busy or overloaded listener's setups per iteration are `RequestQueue.round_size` divided by these."""
+DISCONNECT_POLL_SECONDS = 0.25
+"""The interval between searches for abandoned connections, each of which visits all that wait."""
 MAX_ITERATION_SECONDS = 0.03
 """A process whose event-loop iterations take longer is falling behind. This is a threshold, and starts no timer.
 
@@ -36,15 +42,11 @@ A call takes about five iterations, so it then waits 0.15 s for the CPU. The val
 """
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
+_POLLRDHUP = getattr(select, "POLLRDHUP", 0)
 _REQUEST_LINE_START = re.compile(rb"[A-Z]{3,7} (?:[/*]|http://)")
 
 ProtocolFactory = Callable[[str | None], asyncio.BaseProtocol]
 """Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
-
-
-class _WaitingConnection(NamedTuple):
-    client_socket: socket.socket
-    accepted_at: float
 
 
 class PlainListener:
@@ -53,27 +55,30 @@ class PlainListener:
     If connections arrive faster than they can be set up, the newest go first. In order of arrival, every client would
     time out and reconnect, and that alone can use all of the CPU. A client that gets a response keeps its connection.
 
-    Under overload, the listener applies backpressure: while the process is behind, it sets up only one connection per
-    iteration. Setting one up just to reject its request would cost almost as much as a call. An overload begins when a
-    waiting client gives up or the process sheds load, and ends when no connection is waiting.
+    The listener applies backpressure: it sets up fewer connections while the process is behind, and very few if it is
+    also overloaded. Setting one up just to reject its request would cost almost as much as a call. An overload begins
+    when a waiting client gives up or the process sheds load, and lasts until no connection is waiting.
 
     Args:
         protocol_factory: Creates the protocol for each connection.
         max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
-        is_shedding: Returns whether this listener's requests are being rejected for lack of CPU.
+        request_queue: The queue in which the connections' requests wait for the CPU.
     """
 
     def __init__(
         self,
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         max_waiting: int,
-        is_shedding: Callable[[], bool] = lambda: False,
+        request_queue: RequestQueue,
     ) -> None:
-        self._is_shedding = is_shedding
+        self._request_queue = request_queue
         self._protocol_factory = protocol_factory
         self._max_waiting = max_waiting
-        self._waiting: dict[int, _WaitingConnection] = {}
-        """By file descriptor, oldest first."""
+        self._waiting: dict[int, tuple[socket.socket, float]] = {}
+        """Each socket and the time at which it was accepted, by file descriptor, oldest first."""
+        self._loop_setup_count = 0
+        """The connections that the event loop's server has set up itself since the last `_set_up_newest`."""
+        self._next_poll_at = 0.0
         self._is_overloaded = False
         self._disconnect_poller = select.poll()
         self._loop = asyncio.get_running_loop()
@@ -90,31 +95,47 @@ class PlainListener:
 
     def _on_connection(self) -> asyncio.BaseProtocol:
         is_setup_scheduled = bool(self._waiting)
+        self._loop_setup_count += 1
+        now = self._loop.time()
         for listening_socket in self._sockets:
             with suppress(OSError):  # the backlog is empty, or the event loop's server will handle the same error
                 while len(self._waiting) < self._max_waiting:
                     client_socket, _ = listening_socket.accept()
-                    self._waiting[client_socket.fileno()] = _WaitingConnection(client_socket, self._loop.time())
-                    self._disconnect_poller.register(client_socket, getattr(select, "POLLRDHUP", 0))
+                    self._waiting[client_socket.fileno()] = (client_socket, now)
+                    self._disconnect_poller.register(client_socket, _POLLRDHUP)
+                    self._request_queue.waiting_connections += 1
         if self._waiting and not is_setup_scheduled:
             self._is_overloaded = False
-            self._set_up_newest(scheduled_at=self._loop.time())
+            self._loop_setup_count = 0
+            self._set_up_newest(scheduled_at=now)
         return self._protocol_factory()
 
     def _set_up_newest(self, scheduled_at: float) -> None:
         now = self._loop.time()
-        self._drop_abandoned(now)
-        self._is_overloaded |= self._is_shedding()
-        is_behind = now - scheduled_at > MAX_ITERATION_SECONDS
-        count = 1 if self._is_overloaded and is_behind else MAX_SETUPS_PER_ITERATION
-        for descriptor in list(self._waiting)[-count:]:
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + DISCONNECT_POLL_SECONDS
+            self._drop_abandoned(now)
+        self._is_overloaded |= self._request_queue.is_shedding
+        if self._is_overloaded:
+            self._request_queue.report_overload()
+        is_behind = len(self._request_queue) > 0 or now - scheduled_at > MAX_ITERATION_SECONDS
+        for descriptor in list(islice(reversed(self._waiting), self._count_allowed_setups(is_behind))):
             task = self._loop.create_task(self._connect(self._take(descriptor)))
             self._connecting_tasks.add(task)
             task.add_done_callback(self._connecting_tasks.discard)
+        self._loop_setup_count = 0
         if self._waiting:
             self._loop.call_soon(self._set_up_newest, now)
 
+    def _count_allowed_setups(self, is_behind: bool) -> int:
+        if not (is_behind or self._is_overloaded):
+            return MAX_SETUPS_PER_ITERATION
+        turns_per_setup = OVERLOADED_TURNS_PER_SETUP if is_behind and self._is_overloaded else BUSY_TURNS_PER_SETUP
+        count = min(MAX_SETUPS_PER_ITERATION, self._request_queue.round_size // turns_per_setup)
+        return max(0, count - self._loop_setup_count)
+
     def _drop_abandoned(self, now: float) -> None:
+        """A FIN counts as a disconnect here, because ruling out a half-close costs too much."""
         for descriptor, _ in self._disconnect_poller.poll(0):
             client_socket, accepted_at = self._waiting[descriptor]
             if now - accepted_at >= ABANDONED_AFTER_SECONDS and not _has_other_protocol(client_socket):
@@ -122,8 +143,10 @@ class PlainListener:
                 self._take(descriptor).close()
 
     def _take(self, descriptor: int) -> socket.socket:
+        self._request_queue.waiting_connections -= 1
         self._disconnect_poller.unregister(descriptor)
-        return self._waiting.pop(descriptor).client_socket
+        client_socket, _ = self._waiting.pop(descriptor)
+        return client_socket
 
     async def _connect(self, client_socket: socket.socket) -> None:
         try:

@@ -21,6 +21,7 @@ from meshq.core.http.streams import BodyStream, StreamUndecidedError
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation, count_large_body_bytes
 from meshq.http.http1.request import CHUNKED, Limits, RequestHead
 from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, UpgradedConnection
+from meshq.runtime.request_queue import RequestQueue
 from meshq.runtime.tasks import noop
 
 MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE = 64 * 1024
@@ -44,6 +45,11 @@ SHUTDOWN_LINGER_SECONDS = 1.0
 """Maximum time to discard a client's input after its last response while the server is shutting down."""
 FIRST_REQUEST_SECONDS = 60.0
 """How long an untrusted client's new connection may go without a request. It is nginx's `client_header_timeout`."""
+ABANDONED_AFTER_SECONDS = 0.5
+"""A request that has waited this long for the CPU is dropped if its client has closed the connection.
+
+Before that, the client may have sent it without wanting a response.
+"""
 SLOW_REQUESTS_PROBLEM = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
 HEADER_BYTES = 128
 """The overhead of one parsed header: a tuple and two bytes objects."""
@@ -137,6 +143,7 @@ class ConnectionOwner(Protocol):
     """If False, HTTP/1 connections close after their next response."""
 
     memory: MemoryBudget
+    request_queue: RequestQueue
     http2_factory: Http2Factory | None
     """Creates HTTP/2 connections. None if HTTP/2 is disabled."""
 

@@ -40,6 +40,7 @@ from meshq.http.http1.connection import Http1Connection
 from meshq.http.http1.request import Limits
 from meshq.http.pipe import LimitedReads, Pipe
 from meshq.interfaces import HttpHandler, StreamFilter, UpgradedConnection
+from meshq.runtime.request_queue import RequestQueue
 from meshq.runtime.tasks import noop, wait_for_event
 
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
@@ -67,11 +68,12 @@ ClientIdentifier = Callable[[asyncio.Transport, str | None], ClientContext]
 
 
 class ConnectionTracker:
-    """The open connections and pending handshakes of one or more servers that share their limits."""
+    """The connections, pending handshakes and waiting requests of one or more servers that share their limits."""
 
     def __init__(self) -> None:
         self.connections = ClientIndex[ManagedConnection | UpgradedConnection]()
         self.handshakes = PendingHandshakes(min(MAX_PENDING_HANDSHAKES, _get_open_file_limit() // 8))
+        self.request_queue = RequestQueue()
 
 
 class Server:
@@ -83,7 +85,7 @@ class Server:
     Args:
         limits: Size limits and timeouts. None selects the defaults.
         memory: The process's memory budget. By default, the server has its own.
-        tracker: Servers with the same tracker share one connection limit.
+        tracker: Servers with the same tracker share one connection limit and one request queue.
         http2_factory: Enables HTTP/2.
     """
 
@@ -111,6 +113,7 @@ class Server:
         self._shared_connections = tracker.connections
         """The connections of all servers that share the tracker, by client. The limits apply to these."""
         self._pending_handshakes = tracker.handshakes
+        self.request_queue = tracker.request_queue
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._all_closed_event = asyncio.Event()
 
@@ -172,7 +175,7 @@ class Server:
             )
             self._listeners.append(acceptor)
             return acceptor.port
-        listener = PlainListener(partial(protocol_factory, None), self._max_waiting_connections)
+        listener = PlainListener(partial(protocol_factory, None), self._max_waiting_connections, self.request_queue)
         return await self._listen_plain(host, port, listener)
 
     async def _listen_plain(self, host: str, port: int, listener: PlainListener) -> int:
@@ -180,13 +183,8 @@ class Server:
         self._listeners.append(listener)
         return bound_port
 
-    async def listen_with_pipes(
-        self, host: str, port: int, on_open: Callable[[Pipe], None], is_shedding: Callable[[], bool] = lambda: False
-    ) -> None:
-        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it.
-
-        `is_shedding` is as for `PlainListener`.
-        """
+    async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
+        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it."""
 
         def accept(pipe: Pipe) -> None:
             pipe.on_close(self.on_connection_lost)
@@ -195,7 +193,7 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        listener = PlainListener(partial(Pipe, accept), self._max_waiting_connections, is_shedding)
+        listener = PlainListener(partial(Pipe, accept), self._max_waiting_connections, self.request_queue)
         await self._listen_plain(host, port, listener)
 
     def adopt(self, pipe: Pipe, context: ClientContext) -> None:

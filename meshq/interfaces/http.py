@@ -15,6 +15,10 @@ class HttpExchange(Protocol):
         """The HTTP request. After `release_request`, only its HTTP method is still available."""
 
     @property
+    def lateness(self) -> float:
+        """The request's wait for the CPU, as a multiple of what an overloaded process allows. 0 without an overload."""
+
+    @property
     def accepts_stream(self) -> bool:
         """Whether the response may have a `stream`. Over HTTP it always may; over a link, the request decides."""
 

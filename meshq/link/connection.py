@@ -56,6 +56,7 @@ from meshq.core.traffic.memory_budget import (
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
 from meshq.link.streams import OutgoingStream, StreamMultiplexer
+from meshq.runtime.request_queue import RequestQueue
 from meshq.runtime.tasks import call_logging_errors, call_soon_if_open, noop, resolve_future, run_with_timeout
 
 if TYPE_CHECKING:  # meshq.interfaces needs msgspec, on which the SDK does not depend
@@ -96,6 +97,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
 
     def __init__(self, link: Link, request_id: int, request: HttpRequest) -> None:
         self.request = request
+        self.lateness = 0.0
         self.request_id = request_id
         self.accepts_stream = request.accepts_stream
         self.max_buffered_body = link.remote_max_body
@@ -212,6 +214,7 @@ class Link(asyncio.Protocol):
         max_stream_body: Maximum size of a received request stream, in bytes. With 0, requests with a stream get a 413.
         get_health: Returns the health status to send in a PONG.
         memory: The sidecar's memory budget, or None at the app's endpoint.
+        request_queue: The queue in which inbound requests wait for the sidecar's CPU, or None at the app's endpoint.
         stream_filter: Decides whether a whole body that does not fit into memory is passed on as a stream.
         on_hello: Called when the remote end's HELLO arrives.
         on_goodbye: Called when the remote end stops accepting new requests.
@@ -231,6 +234,7 @@ class Link(asyncio.Protocol):
         max_stream_body: float = float("inf"),
         get_health: Callable[[], Pong] = Pong,
         memory: MemoryBudget | None = None,
+        request_queue: RequestQueue | None = None,
         stream_filter: Callable[[HttpRequest], bool] = lambda _: False,
         on_hello: Callable[[Link], None] = noop,
         on_goodbye: Callable[[Link], None] = noop,
@@ -260,6 +264,7 @@ class Link(asyncio.Protocol):
         self._response_streams: set[BodyStream] = set()
         self._get_health = get_health
         self._memory = memory
+        self._request_queue = request_queue
         self._stream_filter = stream_filter
         self._on_hello = on_hello
         self._on_goodbye = on_goodbye
@@ -284,6 +289,8 @@ class Link(asyncio.Protocol):
         """Whether the remote end has acknowledged the local GOODBYE with a PONG, and so will send no more requests."""
         # Inbound requests.
         self._inbound_exchanges: dict[int, LinkExchange] = {}
+        self._waiting_exchanges: deque[LinkExchange] = deque()
+        """Those that wait for a turn. Any of this link's turns starts the oldest, because events must keep their order."""
         # Output buffering.
         self._output_frames: list[bytes] = []
         self._total_output_bytes = 0
@@ -599,6 +606,23 @@ class Link(asyncio.Protocol):
         stream.start(read)
 
     def _dispatch(self, exchange: LinkExchange) -> None:
+        queue = self._request_queue
+        if queue is None or queue.try_take_turn():
+            self._start_request(exchange)
+        else:
+            self._waiting_exchanges.append(exchange)
+            body = exchange.request.body
+            queue.wait_for_turn(self._on_turn, len(body or b"") - count_large_body_bytes(body))
+
+    def _on_turn(self, lateness: float) -> bool:
+        exchange = self._waiting_exchanges.popleft()
+        if self._inbound_exchanges.get(exchange.request_id) is not exchange:
+            return False
+        exchange.lateness = lateness
+        self._start_request(exchange)
+        return True
+
+    def _start_request(self, exchange: LinkExchange) -> None:
         try:
             self._on_request(exchange)
         except ProblemError as problem_error:

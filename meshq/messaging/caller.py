@@ -220,7 +220,7 @@ class Caller:
         return responses[0]
 
     def shed(self, address: Address, route_label: str) -> HttpResponse:
-        """Record a call that the `LoadShedder` has not admitted, and return its response.
+        """Record a call that is shed for lack of CPU, and return its response.
 
         To keep the rejection cheap, the call gets no ID, journal entry or span.
         """

@@ -5,12 +5,15 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
+import pytest
+
 from meshq.core.http.messages import HttpResponse, get_header
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.http.connection import Http2Factory
 from meshq.http.http1.connection import Http1Connection
 from meshq.http.server import Limits, Server
 from meshq.interfaces import HttpExchange, HttpHandler
+from meshq.runtime.request_queue import RequestQueue, StartRequest
 
 WAIT_TIMEOUT_SECONDS = 60.0
 """Timeout for any wait in a test."""
@@ -195,12 +198,30 @@ class MemoryTransport(asyncio.Transport):
         self.closed = True
 
 
+def make_requests_late(patch: pytest.MonkeyPatch) -> None:
+    """Treat every request as if it had waited too long in an overloaded `RequestQueue`."""
+
+    def wait_for_turn(_: RequestQueue, start: StartRequest, size: int | None = None) -> None:
+        asyncio.get_running_loop().call_soon(start, 2.0)
+
+    patch.setattr(RequestQueue, "try_take_turn", lambda _: False)
+    patch.setattr(RequestQueue, "wait_for_turn", wait_for_turn)
+
+
+class _UnlimitedQueue(RequestQueue):
+    """Starts every request immediately, so it needs no event loop."""
+
+    def try_take_turn(self) -> bool:
+        return True
+
+
 class FakeConnectionOwner:
     """The part of a server that `Http1Connection` needs, without a socket."""
 
     def __init__(self, limits: Limits | None = None, memory: MemoryBudget | None = None) -> None:
         self.limits = limits or Limits()
         self.memory = memory or MemoryBudget()
+        self.request_queue: RequestQueue = _UnlimitedQueue()
         self.closing = False
         self.allows_keep_alive = True
         self.http2_factory: Http2Factory | None = None

@@ -106,13 +106,14 @@ class HttpResponse(NamedTuple):
 class BaseHttpExchange[ConnectionT]:
     """The base implementation of `meshq.interfaces.HttpExchange` for HTTP/1, HTTP/2 and the link.
 
-    Each subclass sets `request`, `_connection` and `_disconnect_callback`, and implements `respond`. Only HTTP/1
-    supports `upgrade`.
+    Each subclass sets `request`, `lateness`, `_connection` and `_disconnect_callback`, and implements `respond`. Only
+    HTTP/1 supports `upgrade`.
     """
 
-    __slots__ = ("_connection", "_disconnect_callback", "request")
+    __slots__ = ("_connection", "_disconnect_callback", "lateness", "request")
 
     request: HttpRequest
+    lateness: float
     accepts_stream = True
     _connection: ConnectionT | None
     """The client's connection; None once the response is sent or the client has disconnected."""

@@ -16,7 +16,7 @@ This module decides what happens next on the connection. The mechanics are in ot
 The connection follows these rules:
 
 - A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
-  that is full.
+  that is full. That includes its wait for a turn in the server's `RequestQueue`, during which no timeout applies.
 - A body is streamed if it exceeds `Limits.max_body`, or if the `StreamFilter` accepts it because it arrives slowly or
   does not fit into memory.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
@@ -55,6 +55,7 @@ from meshq.core.traffic.memory_budget import (
     MemoryReservation,
 )
 from meshq.http.connection import (
+    ABANDONED_AFTER_SECONDS,
     CONNECTION_BYTES,
     HTTP2_PREFACE,
     SLOW_REQUESTS_PROBLEM,
@@ -123,6 +124,7 @@ class Http1Connection(HttpConnection):
     # Thousands of connections can be waiting for responses, so this class and its parts have slots.
     __slots__ = (
         "_awaits_memory",
+        "_awaits_turn",
         "_body_reservation",
         "_context",
         "_deferred_exchange",
@@ -144,6 +146,7 @@ class Http1Connection(HttpConnection):
         "_streamed_response",
         "_timeouts",
         "_transport",
+        "_turn_lateness",
         "_writer",
         "client",
         "port",
@@ -184,6 +187,9 @@ class Http1Connection(HttpConnection):
         self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
         self._input_reservation: MemoryReservation | None = None  # for what was read ahead, while reading is paused
         self._awaits_memory = False
+        self._awaits_turn = False
+        self._turn_lateness: float | None = None
+        """The `lateness` of the request that is being read. None until it has its turn."""
         self._exchanges: list[Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
         self._deferred_exchange: Http1Exchange | None = None  # parsed, but waiting for the preceding responses
 
@@ -368,6 +374,7 @@ class Http1Connection(HttpConnection):
     def _can_parse_next_request(self) -> bool:
         return (
             self._state is _ConnectionState.OPEN
+            and not self._awaits_turn
             and self._deferred_exchange is None
             and self._reader.stream is None
             and not self._writer.is_paused
@@ -379,6 +386,12 @@ class Http1Connection(HttpConnection):
         """Parse and dispatch all requests that can start now, and return whether there were any."""
         has_requests = False
         while self._reader.buffered_bytes and self._can_parse_next_request():
+            if self._turn_lateness is None:
+                if not self._server.request_queue.try_take_turn():
+                    self._awaits_turn = True
+                    self._server.request_queue.wait_for_turn(self._on_turn)
+                    break
+                self._turn_lateness = 0.0
             diversion = self._context.diversion
             try:
                 parsed_request = self._reader.next_request(None if diversion is None else diversion.should_divert)
@@ -393,6 +406,8 @@ class Http1Connection(HttpConnection):
                 self._reject(rejection_response(error.status, error.detail))
                 return True
             if parsed_request is None:
+                if not self._reader.has_pending_input:  # it was only an empty line
+                    self._turn_lateness = None
                 break
             has_requests = True
             self._has_sent_continue = False
@@ -403,9 +418,27 @@ class Http1Connection(HttpConnection):
                 self._on_request(head, body)
         return has_requests
 
-    def _on_request(self, head: RequestHead, body: bytes | None) -> None:
-        request = HttpRequest(head.method, head.target, head.headers, body)
+    def _on_turn(self, lateness: float) -> bool:
+        self._awaits_turn = False
+        if self._state is not _ConnectionState.OPEN:
+            return False
+        is_stale = self._has_received_eof and self._server.now() - self._timeouts.started_at >= ABANDONED_AFTER_SECONDS
+        if is_stale and self._is_peer_closed():
+            self._disconnect()
+            return False
+        self._turn_lateness = lateness
+        self.advance_state_machine()
+        return True
+
+    def _create_exchange(self, head: RequestHead, request: HttpRequest) -> Http1Exchange:
+        """Create the exchange of the request that has the turn, which ends the turn."""
         exchange = Http1Exchange(self, request, head.minor_version, head.keep_alive)
+        exchange.lateness = self._turn_lateness or 0.0
+        self._turn_lateness = None
+        return exchange
+
+    def _on_request(self, head: RequestHead, body: bytes | None) -> None:
+        exchange = self._create_exchange(head, HttpRequest(head.method, head.target, head.headers, body))
         size = len(body or b"")
         if size >= LARGE_BODY_BYTES:
             reserved_bytes = self._limits.body_copy_count * size
@@ -419,7 +452,7 @@ class Http1Connection(HttpConnection):
     def _on_streamed_request(self, head: RequestHead, stream: BodyStream) -> None:
         """Dispatch the request once it is the only one, so that its exchange is first while its body is being read."""
         request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
-        exchange = Http1Exchange(self, request, head.minor_version, head.keep_alive)
+        exchange = self._create_exchange(head, request)
         self._has_websocket_request = stream.is_tunnel
         # From now on only the bytes that have arrived count, here until the stream's reader charges them.
         memory = self._server.memory
@@ -768,7 +801,9 @@ class Http1Connection(HttpConnection):
     # --- timeouts -----------------------------------------------------------------------------------------------------
 
     def _update_timeout_phase(self, has_responded: bool) -> None:
-        if not self._reader.has_pending_input:
+        if self._awaits_turn:
+            phase = TimeoutPhase.RESPONSE
+        elif not self._reader.has_pending_input:
             phase = TimeoutPhase.RESPONSE if self._exchanges else TimeoutPhase.IDLE
         elif self._exchanges:
             # The body's timeouts do not apply in full duplex, where the client may be waiting for the response.
@@ -846,7 +881,8 @@ class Http1Connection(HttpConnection):
         return size
 
     def free_memory(self) -> None:
-        if self._state is _ConnectionState.OPEN and self._timeouts.phase in (TimeoutPhase.HEAD, TimeoutPhase.BODY):
+        is_reading = self._awaits_turn or self._timeouts.phase in (TimeoutPhase.HEAD, TimeoutPhase.BODY)
+        if self._state is _ConnectionState.OPEN and is_reading:
             self.reject_slow_requests()
         else:
             self.abort()

@@ -20,6 +20,7 @@ class Http1Exchange(BaseHttpExchange["Http1Connection"]):
 
     def __init__(self, connection: Http1Connection, request: HttpRequest, minor_version: int, keep_alive: bool) -> None:
         self.request = request
+        self.lateness = 0.0
         self.minor_version = minor_version  # HTTP/1.<minor>
         self.keep_alive = keep_alive
         self.response: HttpResponse | None = None

@@ -15,6 +15,8 @@ The connection follows these rules:
   arrives slowly or does not fit into memory.
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
   by then never reaches the handler.
+- Each request needs a turn in the server's `RequestQueue`. A connection without streams waits for it before it even
+  reads its frames, because thousands of such connections can become active together.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
 - A streamed response (a "download") that is aborted ends with RST_STREAM, so that it cannot look complete.
 - A client that reads slowly can still send requests. If it stops reading entirely, the server stops reading too.
@@ -152,6 +154,7 @@ class Http2Connection(HttpConnection):
         self._is_draining = False
         self.is_closed = False
         self._is_processing_scheduled = False  # `_process_frames` is about to run, or is about to send
+        self._turn_lateness: float | None = None  # of the turn in which frames are being read, until a request uses it
         self._write_paused = False
         self._read_paused = False
 
@@ -168,8 +171,15 @@ class Http2Connection(HttpConnection):
         self._received_bytes += len(data)
         self._server.on_input_buffered(len(data))
         self._session.feed(data, self._server.now())
-        if not self._is_processing_scheduled:
+        if self._is_processing_scheduled:
+            pass
+        elif self._streams:
             self._process_frames()
+        elif self._server.request_queue.try_take_turn():
+            self._process_frames_in_turn(lateness=0.0)
+        else:
+            self._is_processing_scheduled = True
+            self._server.request_queue.wait_for_turn(self._process_frames_in_turn)
         self._pause_or_resume_reading()
 
     def pause_writing(self) -> None:
@@ -192,15 +202,19 @@ class Http2Connection(HttpConnection):
             self._is_processing_scheduled = True
             self._server.call_soon(self._process_frames)
 
+    def _process_frames_in_turn(self, lateness: float) -> bool:
+        is_open = not self.is_closed
+        self._turn_lateness = lateness
+        self._process_frames()
+        self._turn_lateness = None
+        return is_open
+
     def _process_frames(self) -> None:
         """Read some frames, dispatch the complete requests, and send what flow control allows."""
         self._is_processing_scheduled = True
-        while not (self.is_closed or self._is_client_stalled):
+        if not (self.is_closed or self._is_client_stalled):
             self._read_frames()
             self._dispatch_streams()
-            # Load shedding sees only the calls of one event-loop iteration, so the app's must not queue up here.
-            if not (self._carries_grpc and self._limits.trusts_clients and self._session.has_unprocessed_input):
-                break
         while self._uploads_to_forward:
             stream, _ = self._uploads_to_forward.popitem()
             call_logging_errors(stream.forward_upload, self._session)
@@ -395,16 +409,36 @@ class Http2Connection(HttpConnection):
         for stream in streams:
             if stream.id not in self._streams:
                 continue  # reset by the client
-            try:
-                if stream.rejection_response is None:
-                    self._context.handler(stream)
-                elif not stream.has_response:
-                    self.send_response(stream, stream.rejection_response)
-            except ProblemError as error:
-                stream.respond(error.problem.as_response())
-            except Exception:
-                log.exception("unhandled error in the request handler of port %d", self._port)
-                stream.respond(internal_error_response())
+            if stream.rejection_response is not None:
+                self._handle_stream(stream)
+            elif (lateness := self._turn_lateness) is not None:
+                self._turn_lateness = None
+                self._start_request(stream, lateness)
+            elif self._server.request_queue.try_take_turn():
+                self._start_request(stream, lateness=0.0)
+            else:
+                size = count_unreserved_request_bytes(stream.request)
+                self._server.request_queue.wait_for_turn(partial(self._start_request, stream), size)
+
+    def _start_request(self, stream: Http2Stream, lateness: float) -> bool:
+        """Pass a request to the handler. Return False if it has ended during its wait."""
+        if self.is_closed or stream.id not in self._streams or stream.rejection_response is not None:
+            return False
+        stream.lateness = lateness
+        self._handle_stream(stream)
+        return True
+
+    def _handle_stream(self, stream: Http2Stream) -> None:
+        try:
+            if stream.rejection_response is None:
+                self._context.handler(stream)
+            elif not stream.has_response:
+                self.send_response(stream, stream.rejection_response)
+        except ProblemError as error:
+            stream.respond(error.problem.as_response())
+        except Exception:
+            log.exception("unhandled error in the request handler of port %d", self._port)
+            stream.respond(internal_error_response())
 
     # --- responses ----------------------------------------------------------------------------------------------------
 

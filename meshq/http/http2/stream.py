@@ -56,6 +56,7 @@ class Http2Stream(BaseHttpExchange["Http2Connection"]):
     ) -> None:
         self._connection = connection
         self._disconnect_callback = None
+        self.lateness = 0.0
         self.id = stream_id
         self.opened_at = opened_at
         self.connection_bytes_at_open = connection_bytes

@@ -58,7 +58,6 @@ class Capture:
         self._table_deadline = self._clock.monotonic() + TABLE_WAIT_SECONDS
         self._tasks = BackgroundTasks()
         self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
-        self._load_shedder = caller.sender.load_shedder
         self._snapshots = caller.sender.snapshots
         self.stats = CaptureStats(caller.sender)
         self._requests = CapturedRequests(settings, caller, self._redirects, self.stats, self._tasks)
@@ -82,9 +81,7 @@ class Capture:
         hosts = ["127.0.0.1", "::1"] if has_ipv6_loopback() else ["127.0.0.1"]
         try:
             for host in hosts:
-                await self._server.listen_with_pipes(
-                    host, CAPTURE_PORT, self._accept, lambda: self._load_shedder.is_shedding
-                )
+                await self._server.listen_with_pipes(host, CAPTURE_PORT, self._accept)
         except OSError as error:
             logger.warning("not capturing calls: cannot listen on port %d: %s", CAPTURE_PORT, error)
             self._has_setup_failed = True

@@ -56,6 +56,7 @@ from meshq.interfaces import HttpExchange
 from meshq.interfaces.http import Http2Exchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import CallWithdrawnError
+from meshq.runtime.load_shedder import should_shed
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.capture import rules
@@ -136,6 +137,9 @@ class CapturedRequests:
         request = exchange.request
         if request.method == b"CONNECT":
             raise problem_error(Code.MISDIRECTED, "the mesh cannot carry CONNECT, and this request cannot pass through")
+        if should_shed(exchange.lateness):  # passing through would not help, because it needs this sidecar's CPU too
+            exchange.respond(self._caller.shed(Address(self.get_destination(endpoint).port.service), "capture"))
+            return
         is_over_budget = self.should_bypass(endpoint)
         is_http2 = bool(request.protocol)
         if is_over_budget and is_http2 and request.body and len(request.body) >= SMALL_BODY_BYTES:
@@ -164,12 +168,6 @@ class CapturedRequests:
         is_over_budget: bool,
     ) -> None:
         endpoint = upstream.endpoint
-        # Passing through would not help, because it needs this sidecar's CPU too.
-        if not self._sender.load_shedder.admit():
-            # Even the rejections can take all of the CPU. On a new connection, the next request waits unread instead.
-            exchange.disable_keep_alive()
-            exchange.respond(self._caller.shed(Address(self.get_destination(endpoint).port.service), "capture"))
-            return
         started_at = self._clock.monotonic()
         try:
             response = await self._send(upstream, request, started_at, is_over_budget=is_over_budget)
@@ -227,13 +225,8 @@ class CapturedRequests:
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
                     response_timeout = None if explicit_timeout is None else remaining_seconds
-                    try:
-                        response = await _pass_through(upstream, destination, call, response_timeout)
-                    except asyncio.CancelledError:
-                        self._sender.load_shedder.record_outcome("client-closed")
-                        raise
+                    response = await _pass_through(upstream, destination, call, response_timeout)
                     if response is not None:
-                        self._sender.load_shedder.record_outcome(get_error_code(response) or str(response.status))
                         self._stats.record_passthrough(endpoint, reason, response, started_at)
                         return response
                 if not is_first_try:

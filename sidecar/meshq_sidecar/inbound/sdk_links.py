@@ -25,6 +25,7 @@ from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import HttpClient, HttpExchange, StreamFilter
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange, ResponseCallback
+from meshq.runtime.request_queue import RequestQueue
 from meshq.runtime.tasks import noop
 from meshq_sidecar.membership.health import HealthCheckResult
 
@@ -97,7 +98,11 @@ class LinkPool:
         return len(self._links)
 
     def accept(
-        self, exchange: HttpExchange, handle_request: Callable[[LinkExchange], None], stream_filter: StreamFilter
+        self,
+        exchange: HttpExchange,
+        handle_request: Callable[[LinkExchange], None],
+        stream_filter: StreamFilter,
+        request_queue: RequestQueue,
     ) -> None:
         """Handle `GET /v1/link` by upgrading the connection to `meshq-link/1`.
 
@@ -105,6 +110,7 @@ class LinkPool:
             exchange: The upgrade request. Without the upgrade headers, the response is 426.
             handle_request: Called with each request that the app sends over the link.
             stream_filter: Decides whether a body that does not fit into memory is streamed. It must not raise.
+            request_queue: The queue in which the app's requests wait for the CPU.
 
         Raises:
             ProblemError: The connection cannot be upgraded.
@@ -118,6 +124,7 @@ class LinkPool:
             max_body=self._max_body_bytes,
             max_stream_body=self._max_stream_body,
             memory=self._memory,
+            request_queue=request_queue,
             stream_filter=stream_filter,
             on_hello=self._on_hello,
             on_goodbye=self._on_goodbye,

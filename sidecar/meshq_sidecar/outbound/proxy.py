@@ -37,6 +37,7 @@ from meshq.core.selectors import Address
 from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.durable.events import PUBLISH_PREFIX
+from meshq.runtime.load_shedder import should_shed
 from meshq.settings import Settings
 from meshq_sidecar.outbound.external_hosts import ExternalHostProxy
 
@@ -258,7 +259,7 @@ class OutboundProxy:
         prefix: bytes = b"",
     ) -> None:
         address = _qualify(address, self._namespace)
-        if not self._caller.sender.load_shedder.admit(parsed_headers.control_headers.get(b"meshq-priority")):
+        if exchange.lateness and should_shed(exchange.lateness, parsed_headers.control_headers.get(b"meshq-priority")):
             exchange.respond(self._caller.shed(address, mode.metric_label))
             return
         inbound_request = self._find_inbound_request(parsed_headers)

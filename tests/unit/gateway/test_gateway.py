@@ -20,7 +20,6 @@ from meshq.gateway.client_context import ClientContextFactory
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.forwarded_headers import RemoteEnd
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
-from meshq.messaging.backpressure.load_shedder import LoadShedder
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import (
@@ -30,6 +29,7 @@ from tests.support.http_tools import (
     RecordingHandler,
     connected,
     echo,
+    make_requests_late,
     with_timeout,
 )
 from tests.support.http_tools import RawPeer as Client
@@ -71,8 +71,8 @@ def reflect_request(exchange: HttpExchange) -> None:
 async def test_shed_request_gets_503_with_the_response_headers_of_its_rule(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(LoadShedder, "admit", lambda *_: False)
     async with RunningGateway(tmp_path, ROUTES) as gateway:
+        make_requests_late(monkeypatch)
         response = await gateway.request("GET http://shop.example/orders")
 
     assert (response.status, json.loads(response.body)["code"]) == (503, "unavailable")

@@ -15,6 +15,7 @@ from meshq.http import acceptor
 from meshq.http.acceptor import PendingHandshakes, PlainListener
 from meshq.http.proxy_protocol import V2_SIGNATURE, get_header_size, parse_client_address, read_header
 from meshq.http.server import ClientContext, ConnectionTracker, Server
+from meshq.runtime.request_queue import RequestQueue
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.http_tools import RawPeer, connected, echo, with_timeout
 from tests.support.servers.processes import LOOPBACK
@@ -76,7 +77,7 @@ async def test_backlog_is_drained_newest_first_without_its_abandoned_http_reques
     monkeypatch.setattr(acceptor, "MAX_SETUPS_PER_ITERATION", 1)
     monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
     peers = asyncio.Queue[tuple[str, int]]()
-    listener = PlainListener(lambda: Recorder(peers.put_nowait), max_waiting=10)
+    listener = PlainListener(lambda: Recorder(peers.put_nowait), max_waiting=10, request_queue=RequestQueue())
     port = await listener.open(LOOPBACK, 0)
     with ExitStack() as stack:
         first, old, abandoned, one_way = [
@@ -94,7 +95,7 @@ async def test_backlog_is_drained_newest_first_without_its_abandoned_http_reques
         assert peers.empty()
 
 
-@pytest.mark.parametrize(("cause", "expected_batch_size"), [("", 10), ("shedding", 1), ("abandonment", 1)])
+@pytest.mark.parametrize(("cause", "expected_batch_size"), [("", 8), ("shedding", 1), ("abandonment", 1)])
 async def test_process_that_is_behind_sets_up_connections_one_at_a_time_only_under_overload(
     monkeypatch: pytest.MonkeyPatch, cause: str, expected_batch_size: int
 ) -> None:
@@ -102,7 +103,10 @@ async def test_process_that_is_behind_sets_up_connections_one_at_a_time_only_und
     monkeypatch.setattr(acceptor, "MAX_ITERATION_SECONDS", -1)
     monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
     served: list[tuple[str, int]] = []
-    listener = PlainListener(lambda: Recorder(served.append), max_waiting=20, is_shedding=lambda: cause == "shedding")
+    queue = RequestQueue()
+    if cause == "shedding":
+        queue.report_overload()
+    listener = PlainListener(lambda: Recorder(served.append), max_waiting=20, request_queue=queue)
     port = await listener.open(LOOPBACK, 0)
     with ExitStack() as stack:
         for _ in range(11):  # the event loop itself sets up the first
@@ -116,6 +120,7 @@ async def test_process_that_is_behind_sets_up_connections_one_at_a_time_only_und
             batch_sizes.append(len(served) - count_before)
         await listener.close()
 
+    assert queue.waiting_connections == 0
     assert max(batch_sizes) in (expected_batch_size, expected_batch_size + 1)
 
 
