@@ -33,7 +33,7 @@ MAX_SETUPS_PER_ITERATION = 32
 BUSY_TURNS_PER_SETUP = 4
 OVERLOADED_TURNS_PER_SETUP = 32
 """A busy or overloaded listener's setups per iteration are `RequestQueue.round_size` divided by these."""
-DISCONNECT_POLL_SECONDS = 0.25
+DISCONNECT_POLL_SECONDS = 0.5
 """The interval between searches for abandoned connections, each of which visits all that wait."""
 MAX_ITERATION_SECONDS = 0.03
 """A process whose event-loop iterations take longer is falling behind. This is a threshold, and starts no timer.
@@ -63,6 +63,7 @@ class PlainListener:
         protocol_factory: Creates the protocol for each connection.
         max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
         request_queue: The queue in which the connections' requests wait for the CPU.
+        is_http_only: Whether a connection can be dropped without a look at its protocol.
     """
 
     def __init__(
@@ -70,12 +71,15 @@ class PlainListener:
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         max_waiting: int,
         request_queue: RequestQueue,
+        *,
+        is_http_only: bool = False,
     ) -> None:
         self._request_queue = request_queue
+        self._is_http_only = is_http_only
         self._protocol_factory = protocol_factory
         self._max_waiting = max_waiting
-        self._waiting: dict[int, tuple[socket.socket, float]] = {}
-        """Each socket and the time at which it was accepted, by file descriptor, oldest first."""
+        self._waiting: dict[int, float] = {}
+        """The time at which each connection was accepted, by file descriptor, oldest first."""
         self._loop_setup_count = 0
         """The connections that the event loop's server has set up itself since the last `_set_up_newest`."""
         self._next_poll_at = 0.0
@@ -100,9 +104,10 @@ class PlainListener:
         for listening_socket in self._sockets:
             with suppress(OSError):  # the backlog is empty, or the event loop's server will handle the same error
                 while len(self._waiting) < self._max_waiting:
-                    client_socket, _ = listening_socket.accept()
-                    self._waiting[client_socket.fileno()] = (client_socket, now)
-                    self._disconnect_poller.register(client_socket, _POLLRDHUP)
+                    # `accept` would also create a socket object, which doubles the cost of an abandoned connection.
+                    descriptor, _ = listening_socket._accept()  # type: ignore[attr-defined]
+                    self._waiting[descriptor] = now
+                    self._disconnect_poller.register(descriptor, _POLLRDHUP)
                     self._request_queue.waiting_connections += 1
         if self._waiting and not is_setup_scheduled:
             self._is_overloaded = False
@@ -120,7 +125,7 @@ class PlainListener:
             self._request_queue.report_overload()
         is_behind = len(self._request_queue) > 0 or now - scheduled_at > MAX_ITERATION_SECONDS
         for descriptor in list(islice(reversed(self._waiting), self._count_allowed_setups(is_behind))):
-            task = self._loop.create_task(self._connect(self._take(descriptor)))
+            task = self._loop.create_task(self._connect(socket.socket(fileno=self._take(descriptor))))
             self._connecting_tasks.add(task)
             task.add_done_callback(self._connecting_tasks.discard)
         self._loop_setup_count = 0
@@ -137,16 +142,16 @@ class PlainListener:
     def _drop_abandoned(self, now: float) -> None:
         """A FIN counts as a disconnect here, because ruling out a half-close costs too much."""
         for descriptor, _ in self._disconnect_poller.poll(0):
-            client_socket, accepted_at = self._waiting[descriptor]
-            if now - accepted_at >= ABANDONED_AFTER_SECONDS and not _has_other_protocol(client_socket):
+            is_abandoned = now - self._waiting[descriptor] >= ABANDONED_AFTER_SECONDS
+            if is_abandoned and (self._is_http_only or not _has_other_protocol(descriptor)):
                 self._is_overloaded = True
-                self._take(descriptor).close()
+                socket.close(self._take(descriptor))
 
-    def _take(self, descriptor: int) -> socket.socket:
+    def _take(self, descriptor: int) -> int:
         self._request_queue.waiting_connections -= 1
         self._disconnect_poller.unregister(descriptor)
-        client_socket, _ = self._waiting.pop(descriptor)
-        return client_socket
+        del self._waiting[descriptor]
+        return descriptor
 
     async def _connect(self, client_socket: socket.socket) -> None:
         try:
@@ -169,12 +174,15 @@ class PlainListener:
             await asyncio.wait(self._connecting_tasks)
 
 
-def _has_other_protocol(client_socket: socket.socket) -> bool:
+def _has_other_protocol(descriptor: int) -> bool:
     """Return whether a client has sent anything but HTTP. It may then expect no response, and must still be read."""
+    client_socket = socket.socket(fileno=descriptor)
     try:
         start = client_socket.recv(16, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:
         return False
+    finally:
+        client_socket.detach()
     return bool(start) and not _REQUEST_LINE_START.match(start)
 
 

@@ -175,7 +175,9 @@ class Server:
             )
             self._listeners.append(acceptor)
             return acceptor.port
-        listener = PlainListener(partial(protocol_factory, None), self._max_waiting_connections, self.request_queue)
+        listener = PlainListener(
+            partial(protocol_factory, None), self._max_waiting_connections, self.request_queue, is_http_only=True
+        )
         return await self._listen_plain(host, port, listener)
 
     async def _listen_plain(self, host: str, port: int, listener: PlainListener) -> int:
