@@ -7,7 +7,7 @@ they rely on.
 - The event loop opens the socket and provides the transport. pika's transport reads 4 KiB at a time and makes one
   system call per frame, and its connection attempt may continue after it is aborted.
 - `_on_data_available` splits the stream into frames and parses deliveries, returned messages and publisher confirms
-  itself. It passes all other frames to pika.
+  itself. It passes all other frames to pika. During a burst, it yields to the event loop, so that heartbeats are sent.
 - pika's and meshq's frames share one write buffer, which preserves their order and is flushed once per event loop
   iteration.
 - A dead host is detected from TCP acknowledgements, and a frozen broker independently of the negotiated heartbeat.
@@ -45,6 +45,14 @@ WRITE_HIGH_WATER_BYTES = 8 * 2**20
 
 pika itself does not limit the write buffer.
 """
+MAX_PARSE_SECONDS = 0.002
+"""After handling frames for this long, the connection leaves the rest to the next event-loop iteration.
+
+No prefetch limits replies, and thousands can arrive together when a stalled service resumes. The tasks that they wake
+take ten times as long, and a sidecar may have a twentieth of a core.
+"""
+MIN_PARSE_BYTES = 16 * 1024
+"""It always handles this much. If so little takes long, the cause is a pause of the process and not a burst."""
 
 DeliverCallback = Callable[[frames.RawDelivery], None]
 ConfirmCallback = Callable[[int, bool, bool], None]
@@ -277,6 +285,7 @@ class FastConnection(AsyncioConnection):
                 super()._on_data_available(data)
             return
         offset = 0
+        yield_at = self._loop.time() + MAX_PARSE_SECONDS
         while (frame := frames.parse_frame(data, offset)) is not None:
             frame_type, channel, start, end = frame
             if data[end] != frames.FRAME_END:
@@ -291,9 +300,24 @@ class FastConnection(AsyncioConnection):
             else:
                 super()._on_data_available(data[offset : end + 1])
             offset = end + 1
+            if MIN_PARSE_BYTES < offset < len(data) and self._loop.time() > yield_at:
+                self._parse_later()
+                break
         self._unparsed_data = data[offset:]
         if frames.peek_frame_size(data, offset) > self.params.frame_max:
             raise pika.exceptions.InvalidFrameError("the frame exceeds the negotiated frame_max")
+
+    def _parse_later(self) -> None:
+        transport = cast("asyncio.Transport | None", self._transport)
+
+        def resume() -> None:
+            if transport is not None and not transport.is_closing():
+                transport.resume_reading()
+                self._on_data_available(b"")
+
+        if transport is not None and not transport.is_closing():
+            transport.pause_reading()
+            self._loop.call_soon(resume)
 
     def _handle_content_frame(self, frame_type: int, channel: int, payload: bytes) -> bool:
         """Handle a content header or body frame on the hot path. Return False if pika must handle the frame."""

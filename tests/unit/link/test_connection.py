@@ -15,6 +15,7 @@ from meshq.link.connection import (
     Link,
 )
 from meshq.link.frames import MAX_BODY_BYTES, FrameKind, Hello, Pong
+from meshq.runtime.request_queue import RequestQueue
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.link_peers import (
     GET,
@@ -100,6 +101,23 @@ async def test_frame_decoding_does_not_depend_on_split_position(frames: int) -> 
 
 
 # --- flow control -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_overloaded", [False, True])
+async def test_requests_that_wait_for_the_cpu_keep_their_order_and_can_be_cancelled(is_overloaded: bool) -> None:
+    served, queue = RecordingLinkHandler(), RequestQueue()
+    if is_overloaded:
+        queue.report_overload()
+    link = Link(served, request_queue=queue)
+    joined = TransportPair(link, RawLinkPeer(None))
+    requests = b"".join(link_frames.encode_request(number, GET) for number in range(200))
+
+    link.data_received(HELLO + requests + link_frames.encode_cancel(150))
+    assert 0 < len(served.exchanges) < 50
+    await joined.settle()
+    await pass_time(0.1)
+
+    assert [exchange.request_id for exchange in served.exchanges] == [*range(150), *range(151, 200)]
 
 
 async def test_requests_over_peer_concurrency_limit_are_queued_in_order() -> None:

@@ -195,6 +195,20 @@ async def test_frame_parsing_is_independent_of_chunk_boundaries() -> None:
         assert feed.received == len(STREAM)
 
 
+async def test_burst_is_delivered_in_order_over_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.broker.rabbitmq.connection.MAX_PARSE_SECONDS", -1)
+    burst = b"".join(message(1, spec.Basic.Deliver("tag", tag, False, "", ""), bytes(1000)) for tag in range(100))
+    async with open_feeder() as feed:
+        seen = feed.feed(burst[:-500])
+        assert 0 < len(seen) < 50
+
+        seen += feed.feed(burst[-500:])
+        while len(seen) + len(feed.seen) < 100:
+            await asyncio.sleep(0)
+
+        assert [delivery.tag for _, delivery in seen + feed.seen] == list(range(100))
+
+
 async def test_frames_of_two_channels_can_interleave() -> None:
     async with open_feeder() as feed:
         one, other = message(1, DELIVER, b"a", b"b"), message(2, RETURN, b"c")
