@@ -42,7 +42,7 @@ class MemorySocket:
     def dup(self) -> MemorySocket:
         return self
 
-    def accept(self) -> None:
+    def _accept(self) -> None:
         raise BlockingIOError  # there is no backlog
 
     def _ignore(self, *_: object) -> None: ...
