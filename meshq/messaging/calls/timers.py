@@ -12,6 +12,7 @@ holder has died, so the caller detects that itself:
 import asyncio
 import math
 import random
+from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -36,6 +37,8 @@ from meshq.runtime.tasks import noop
 
 TICK_SECONDS = 0.25
 """The interval of the shared timer. A holder that has not responded is probed at every tick."""
+MAX_WAKES_PER_ITERATION = 128
+"""A tick wakes further calls in later event-loop iterations, so that their probes do not delay the heartbeats."""
 FIRST_PROBE_SECONDS = 0.1
 """The minimum time from appointing a holder to its first probe."""
 RUNNING_PROBE_SECONDS = 0.75
@@ -109,6 +112,7 @@ class CallTimers:
         self._outbox = outbox
         self.on_tick: Callable[[], None] = noop
         self._ports_to_check: dict[ServicePort, None] = {}
+        self._due_calls = deque[PendingCall]()
         self._is_tick_scheduled = False
 
     def wake_at(self, call: PendingCall, at: float) -> None:
@@ -210,11 +214,19 @@ class CallTimers:
     def _wake_due_calls(self, now: float) -> None:
         if self._calls:
             self.schedule_tick()
-        for call in self._calls:
-            if now >= call.timer_due_at:
+        if not self._due_calls:  # otherwise an earlier tick is still waking its calls
+            self._due_calls.extend(call for call in self._calls if now >= call.timer_due_at)
+            self._wake_next_calls(now)
+
+    def _wake_next_calls(self, due_at: float) -> None:
+        for _ in range(min(len(self._due_calls), MAX_WAKES_PER_ITERATION)):
+            call = self._due_calls.popleft()
+            if due_at >= call.timer_due_at and self._calls.get(call.id) is call:
                 call.post(Signal.TIMER)
                 if call.holder is None:
                     self.ping_pods(call.restriction)
+        if self._due_calls:
+            asyncio.get_running_loop().call_soon(self._wake_next_calls, due_at)
 
     def _ping_unresponsive_instances(self) -> None:
         for target in self._balancer.list_owing_response():
