@@ -182,7 +182,9 @@ def format_results(results: Sequence[CpuResult]) -> str:
             f"{result.timeout:g} s",
             f"{result.peak:,.0f}/s",
             f"{result.goodput / result.peak:.2f}",
-            "none" if result.recovery_seconds is None else f"{result.recovery_seconds:g} s",
+            f"over {MAX_RECOVERY_SECONDS - RECOVERED_INTERVALS * INTERVAL_SECONDS:g} s"
+            if result.recovery_seconds is None
+            else f"{result.recovery_seconds:g} s",
             f"{result.slowest_probe_seconds:.1f} s",
             f"{count_failures(result.timeline)['closed']:,}",
         )

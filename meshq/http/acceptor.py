@@ -9,6 +9,7 @@ for as long as its client stays silent. This module limits them: at the limit, a
 
 import asyncio
 import logging
+import math
 import re
 import select
 import socket
@@ -136,7 +137,7 @@ class PlainListener:
         if not (is_behind or self._is_overloaded):
             return MAX_SETUPS_PER_ITERATION
         turns_per_setup = OVERLOADED_TURNS_PER_SETUP if is_behind and self._is_overloaded else BUSY_TURNS_PER_SETUP
-        count = min(MAX_SETUPS_PER_ITERATION, self._request_queue.round_size // turns_per_setup)
+        count = min(MAX_SETUPS_PER_ITERATION, math.ceil(self._request_queue.round_size / turns_per_setup))
         return max(0, count - self._loop_setup_count)
 
     def _drop_abandoned(self, now: float) -> None:

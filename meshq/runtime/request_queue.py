@@ -18,10 +18,13 @@ from meshq.runtime.load_shedder import LoadShedder
 
 logger = logging.getLogger(__name__)
 
-MIN_ROUND_REQUESTS = 32
+MIN_ROUND_REQUESTS = 8
+EFFICIENT_ROUND_REQUESTS = 32
 MAX_ROUND_REQUESTS = 256
 TARGET_ROUND_SECONDS = 0.05
 """The size of a round adapts to this duration. Larger rounds are more efficient, because their calls are batched."""
+MAX_ROUND_SECONDS = 0.2
+"""A round shrinks below `EFFICIENT_ROUND_REQUESTS` only if it takes longer than this. A call takes two to four rounds."""
 ROUND_ITERATIONS = 3
 """The event-loop iterations of a round: its requests are read, their tasks run, and their messages are written."""
 UNSCHEDULED_REQUESTS = 8
@@ -46,7 +49,7 @@ class RequestQueue:
     """
 
     def __init__(self) -> None:
-        self.round_size = MIN_ROUND_REQUESTS
+        self.round_size = EFFICIENT_ROUND_REQUESTS
         self.waiting_connections = 0
         self._shedder = LoadShedder()
         self._waiting = deque[tuple[float, StartRequest, int | None]]()
@@ -110,8 +113,11 @@ class RequestQueue:
             self._free_turns = UNSCHEDULED_REQUESTS
 
     def _resize_round(self, last_seconds: float) -> None:
-        factor = TARGET_ROUND_SECONDS / max(last_seconds, TARGET_ROUND_SECONDS / 2)
-        self.round_size = min(MAX_ROUND_REQUESTS, max(MIN_ROUND_REQUESTS, int(factor * self.round_size)))
+        def scale_to(seconds: float) -> int:
+            return int(self.round_size * seconds / max(last_seconds, seconds / 2))
+
+        min_size = max(MIN_ROUND_REQUESTS, min(EFFICIENT_ROUND_REQUESTS, scale_to(MAX_ROUND_SECONDS)))
+        self.round_size = max(min_size, min(MAX_ROUND_REQUESTS, scale_to(TARGET_ROUND_SECONDS)))
 
     def _get_longest_wait(self, now: float) -> float:
         return now - self._waiting[0][0] if self._waiting else 0.0

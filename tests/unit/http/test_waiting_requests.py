@@ -87,7 +87,7 @@ async def test_burst_is_served_in_short_iterations_without_timeouts(
 async def test_waiting_request_is_neither_evicted_nor_drained(clock: ManualClock) -> None:
     server = SlowServer(clock, Limits(max_connections=CLIENTS))
     clients = [server.connect(GET) for _ in range(CLIENTS)]
-    while not clients[0].received:  # a reset would discard the first responses
+    for _ in range(2):  # a reset would discard the first responses before their delivery
         await asyncio.sleep(0)
 
     for _ in range(100):

@@ -203,7 +203,7 @@ async def test_burst_is_delivered_in_order_over_several_iterations(monkeypatch: 
         assert 0 < len(seen) < 50
 
         seen += feed.feed(burst[-500:])
-        while len(seen) + len(feed.seen) < 100:
+        for _ in range(20):
             await asyncio.sleep(0)
 
         assert [delivery.tag for _, delivery in seen + feed.seen] == list(range(100))
