@@ -201,6 +201,7 @@ async def read_values(harness: Harness, job_ids: Iterable[str]) -> dict[str, Any
         "major versions": {"majors": catalog.majors, "unserved_majors": catalog.unserved_majors},
         "instance": catalog.instances[0],
         "route policy": snapshot.policies.get("catalog"),
+        "route policy with cookies": snapshot.policies.get("search"),
         "time of the allow list": snapshot.get_allow_updated_ms("catalog"),
         "capture table": snapshot.capture_tables.get(CAPTURE_TABLE_NAME),
         "subscriptions": {record.subscription.name: record for record in subscriptions},

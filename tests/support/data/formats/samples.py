@@ -387,6 +387,7 @@ CURRENT_VERSIONS = {
     "search": CurrentVersionRecord(revision=6, major=1, pinned=True),
 }
 DELEGATION = Delegation(state="requested", started_ms=NOW_MS - 3, roots={"parent": "root"})
+COOKIE_POLICY = route_policy.Policy("search", sticky="cookie:User", affinity="cookie:Session")
 RETRY_BUCKET = RetryBucket(due_ms=NOW_MS + 600_000, topic="catalog.v1", queue="meshq.catalog.v1.work")
 
 
@@ -460,6 +461,7 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
         await registry.register(dataclasses.replace(INSTANCE, service=service))
         await registry.put_current_version(service, current)
     await registry.put_policy("catalog", POLICY, kept_allow_ms=NOW_MS - 2)
+    await registry.put_policy("search", COOKIE_POLICY)
     await registry.put_capture_table(operations.CAPTURE_TABLE_NAME, CAPTURE_TABLE)
     await registry.subscriptions.sync_subscriptions("catalog", SUBSCRIPTIONS, instance="catalog-1")
     await registry.reports.add_retries("catalog", RetryBatch(writer="writer", sequence=1, counts={RETRY_BUCKET: 3}))
@@ -484,6 +486,7 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
         "major versions": {"majors": {1: INSTANCE.version, 2: INSTANCE.version}, "unserved_majors": [2]},
         "instance": {name: value for name, value in describe(INSTANCE).items() if name not in ASSIGNED_FIELDS},
         "route policy": POLICY,
+        "route policy with cookies": COOKIE_POLICY,
         "time of the allow list": NOW_MS - 2,
         "capture table": CAPTURE_TABLE,
         "subscriptions": {record.subscription.name: record for record in SUBSCRIPTIONS},
