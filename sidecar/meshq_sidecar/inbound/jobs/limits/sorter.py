@@ -21,11 +21,13 @@ from meshq_sidecar.inbound.delivery.handle import DeliveryHandle, SettledMessage
 from meshq_sidecar.inbound.delivery.message import Message, Serve
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
 from meshq_sidecar.inbound.jobs.limits.lanes import Lanes
-from meshq_sidecar.inbound.jobs.limits.queue import PREFETCH, HeldQueue
+from meshq_sidecar.inbound.jobs.limits.queue import HeldQueue
 from meshq_sidecar.inbound.jobs.limits.window import MAX_WINDOW, MIN_WINDOW, WAKE_WINDOW_SECONDS, WakeWindow
 
 SORT_INTERVAL_SECONDS = 1.0
 """Half of the 2 s within which a job starts once it can."""
+MAX_SORTED_JOBS = 32
+"""The jobs that a batch takes besides the woken ones. More would take the CPU time that waking and starting jobs needs."""
 FETCH_SECONDS = 0.1
 """How long a batch waits for most of a queue's jobs, which the instances may have taken since they were counted. A
 smaller batch waits longer, because only a busy broker can delay it."""
@@ -174,8 +176,9 @@ class BacklogSorter:
         self._memory.tick()
         # Once the lanes are full, a job enters them only in place of a woken one that has left this queue. The rest
         # of the backlog stays here, because it could not use a free slot from a delay queue.
-        room = arrived_count - queue.window.taken_count + self._held_queue.room
-        size = min(ready_count, max_kept_count + PREFETCH, self._memory.max_prefetch, room)
+        woken_count = arrived_count - queue.window.taken_count
+        room = woken_count + self._held_queue.room
+        size = min(ready_count, min(woken_count, max_kept_count) + MAX_SORTED_JOBS, self._memory.max_prefetch, room)
         if size <= 0:
             return
         batch = _Batch(size=size, max_kept_count=max_kept_count, leaves_backlog=room < ready_count)
