@@ -91,8 +91,8 @@ async def test_calls_and_events_start_and_end_their_tracing_spans(
     assert traces == [[parent], [parent]]
 
 
-@pytest.mark.parametrize("mode", [{}, ASYNC])
-async def test_priority_header_sets_the_message_priority(harness: Harness, mode: dict[str, str]) -> None:
+@pytest.mark.parametrize(("mode", "high"), [({}, 8), (ASYNC, 15)])
+async def test_priority_header_sets_the_message_priority(harness: Harness, mode: dict[str, str], high: int) -> None:
     orders, checkout = await start_pods(harness)
     await harness.set_route("orders", fastPath=False)
     orders.app.respond_with(200)
@@ -100,7 +100,7 @@ async def test_priority_header_sets_the_message_priority(harness: Harness, mode:
     for headers in ({"Meshq-Priority": "high"}, {"Meshq-Priority": "low"}, {}):
         await checkout.call("orders", headers=mode | headers)
 
-    assert [each.priority for each in checkout.broker.published if each.kind == "call"] == [8, 1, None]
+    assert [each.priority for each in checkout.broker.published if each.kind == "call"] == [high, 1, None]
 
 
 async def test_call_with_an_ordering_key_is_rejected_with_a_hint_to_send_a_job(harness: Harness) -> None:

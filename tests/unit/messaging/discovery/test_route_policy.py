@@ -338,7 +338,7 @@ async def test_mirrored_job_has_no_result_or_callback(harness: Harness) -> None:
     published = billing.broker.published[1]
     (mirrored,) = decode(published.body)
     assert isinstance(mirrored, Request)
-    assert (published.routing_key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
+    assert (published.routing_key, published.reply_to, published.priority) == ("orders.v2.work", "", 15)
     assert (mirrored.durable_options.callback, mirrored.durable_options.reply_copy_to, mirrored.unversioned) == (
         b"",
         "",
