@@ -280,7 +280,7 @@ PLANTED_BUGS = {
         invariants.backlog_gets_its_share_of_turns,
         Scenario.parse(seed=0, options="tenant-backlog"),
         f"{INBOUND}.jobs.limits.dispatcher.JobDispatcher._size_turn",
-        lambda _, lane: 7 if lane.key.tenant == ("rival",) else 1,
+        lambda _, lane, __: 7 if lane.key.labels == (("tenant", "rival"),) else 1,
     ),
     "jobs run one at a time": PlantedBug(
         invariants.free_capacity_is_used,

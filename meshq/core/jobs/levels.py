@@ -8,8 +8,7 @@ job is read, so each sender counts for itself.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from meshq.core.jobs.labels import split_labels
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.limits import JobLimit, Label, list_label_names, select_labels
 from meshq.core.protocol.call import NORMAL_PRIORITY, PRIORITIES
 
 WAKE_PRIORITY = 31
@@ -38,39 +37,39 @@ def get_lowest_level(level: int | None) -> int | None:
 
 
 class Tenant(NamedTuple):
-    """The jobs that are counted together."""
+    """Whose job it is. Each of its `labels` is counted separately, so that `document` cannot hide a `tenant`'s backlog."""
 
     topic: str
-    label_values: tuple[str, ...]
+    labels: tuple[Label, ...]
     priority: int
 
 
 def find_tenant(limits: Sequence[JobLimit], topic: str, labels: str, priority: int | None) -> Tenant | None:
     """Return a job's tenant, or None if its service's limits name no label."""
-    names = [limit.label for limit in limits if limit.label]
-    if not names:
-        return None
-    values = split_labels(labels)
-    return Tenant(topic, tuple([values.get(name, "") for name in names]), priority or NORMAL_PRIORITY)
+    names = list_label_names(limits)
+    return Tenant(topic, select_labels(names, labels), priority or NORMAL_PRIORITY) if names else None
 
 
 class RecentJobs:
     """One sender's counts of jobs, which halve every `HALF_LIFE_SECONDS`. Times are monotonic."""
 
     def __init__(self) -> None:
-        self._counts: dict[Tenant, int] = {}
+        self._counts: dict[tuple[str, Label, int], int] = {}
         self._period = 0
 
-    def count(self, tenant: Tenant, now: float) -> int:
+    def count(self, tenant: Tenant, now: float) -> list[int]:
+        """Return the count for each of the tenant's labels."""
         period = int(now // HALF_LIFE_SECONDS)
         if halvings := period - self._period or int(len(self._counts) > MAX_COUNTS):
             self._period = period
             self._counts = {key: rest for key, count in self._counts.items() if (rest := count >> halvings)}
-        return self._counts.get(tenant, 0)
+        return [self._counts.get((tenant.topic, label, tenant.priority), 0) for label in tenant.labels]
 
     def add(self, tenant: Tenant, now: float) -> int:
-        """Count a job, and return its level."""
-        count = self.count(tenant, now)
-        self._counts[tenant] = count + 1
+        """Count a job, and return its level: the mean of its labels' levels, so that each new value raises it."""
+        counts = self.count(tenant, now)
+        for label, count in zip(tenant.labels, counts, strict=True):
+            self._counts[tenant.topic, label, tenant.priority] = count + 1
         levels = _LEVELS_BY_PRIORITY[tenant.priority]
-        return levels[min(count.bit_length() // 2, len(levels) - 1)]
+        step = sum(count.bit_length() // 2 for count in counts) // len(counts)
+        return levels[min(step, len(levels) - 1)]

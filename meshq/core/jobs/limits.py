@@ -115,6 +115,20 @@ def _build_allowances(limit: JobLimit, value: str) -> list[Allowance]:
     return allowances
 
 
+type Label = tuple[str, str]
+"""A name and a value."""
+
+
+def list_label_names(limits: Iterable[JobLimit]) -> list[str]:
+    return list(dict.fromkeys(limit.label for limit in limits if limit.label))
+
+
+def select_labels(names: Iterable[str], labels: str) -> tuple[Label, ...]:
+    """Return a job's labels with these names. The jobs that have none of them share an empty one, as one tenant."""
+    values = split_labels(labels)
+    return tuple([(name, values[name]) for name in names if name in values]) or (("", ""),)
+
+
 def get_depth(job: Request) -> int:
     lineage = job.durable_options.lineage
     return job.durable_options.depth if lineage is None else lineage.depth

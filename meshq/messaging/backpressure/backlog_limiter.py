@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
@@ -25,7 +26,8 @@ DEFAULT_BACKLOG_LIMIT = 100_000
 """Maximum number of waiting messages per queue, unless the service's route policy sets another limit."""
 FEW_RECENT_JOBS = 32
 TENANT_RESERVE = 0.1
-"""A tenant with fewer than `FEW_RECENT_JOBS` is accepted until the backlog is this share above its limit."""
+"""A tenant with fewer than `FEW_RECENT_JOBS` is accepted until the backlog is this share above its limit. With
+several labels, each one with few jobs gives an equal part of it."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
 """Number of consecutive polls without a message sent to a queue, after which its length is no longer polled."""
@@ -94,17 +96,17 @@ class BacklogLimiter:
         self._full_backlogs: list[FullBacklog] = []
         self._has_sent_durable_message = asyncio.Event()
 
-    def __call__(self, service: str, queue: str, recent_count: int | None = None) -> Problem | None:
+    def __call__(self, service: str, queue: str, recent_counts: Sequence[int] = ()) -> Problem | None:
         """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None.
 
-        `recent_count` is the number of jobs that a job's tenant has recently sent, if it has a tenant.
+        `recent_counts` has the number of recent jobs for each label of a job's tenant, if it has a tenant.
         """
         if not is_call_queue(queue):
             self._has_sent_durable_message.set()
             for backlog in self._full_backlogs:
                 if backlog.service == service and not backlog.event_pattern:
                     return Problem(Code.OVERLOADED, f"{format_service(service)} has {backlog.description}")
-        return self._check_length(service, queue, recent_count)
+        return self._check_length(service, queue, recent_counts)
 
     def check_subscribers(self, event_topic: str) -> Problem | None:
         """Return an `overloaded` error if a subscriber of `event_topic` has a full backlog, otherwise None."""
@@ -118,7 +120,7 @@ class BacklogLimiter:
                 return Problem(Code.OVERLOADED, detail)
         return None
 
-    def _check_length(self, service: str, queue: str, recent_count: int | None) -> Problem | None:
+    def _check_length(self, service: str, queue: str, recent_counts: Sequence[int]) -> Problem | None:
         depth = self._queue_depths.get(queue)
         if depth is None:
             if len(self._queue_depths) < MAX_TRACKED_QUEUES:
@@ -132,10 +134,11 @@ class BacklogLimiter:
             return None
         policy = self._snapshot_source.snapshot.policies.get(service)
         limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
-        is_busy_tenant = recent_count is not None and recent_count >= FEW_RECENT_JOBS
+        quiet_count = sum(count < FEW_RECENT_JOBS for count in recent_counts)
+        is_busy_tenant = quiet_count < len(recent_counts)
         if is_busy_tenant:  # or a fast import would pass the limit, and use up the reserve
             waiting_count += depth.growth.unread_count
-        reserve = 0 if recent_count is None or is_busy_tenant else math.ceil(TENANT_RESERVE * limit)
+        reserve = math.ceil(TENANT_RESERVE * limit * quiet_count / len(recent_counts)) if quiet_count else 0
         if waiting_count < limit + reserve:
             depth.growth.sent_count += is_busy_tenant
             return None

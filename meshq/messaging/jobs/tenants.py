@@ -12,7 +12,7 @@ class TenantLevels:
         self._clock = clock
         self._recent_jobs = RecentJobs()
 
-    def count_recent_jobs(self, tenant: Tenant) -> int:
+    def count_recent_jobs(self, tenant: Tenant) -> list[int]:
         return self._recent_jobs.count(tenant, self._clock.monotonic())
 
     def assign(self, tenant: Tenant | None, priority: int | None = None) -> int | None:

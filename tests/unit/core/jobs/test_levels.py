@@ -11,7 +11,7 @@ from meshq.core.jobs.levels import (
 )
 from meshq.core.protocol.call import NORMAL_PRIORITY, PRIORITIES
 
-ACME = Tenant("ocr.v1", ("acme",), NORMAL_PRIORITY)
+ACME = Tenant("ocr.v1", (("tenant", "acme"),), NORMAL_PRIORITY)
 
 
 def test_levels_fall_within_their_own_priority() -> None:
@@ -30,6 +30,6 @@ def test_counts_fade_with_time_but_survive_many_small_tenants() -> None:
     recent_jobs = RecentJobs()
     first, *_ = [recent_jobs.add(ACME, now=0) for _ in range(1000)]
     for number in range(2 * MAX_COUNTS):
-        recent_jobs.add(ACME._replace(label_values=(str(number),)), now=0)
+        recent_jobs.add(ACME._replace(labels=(("tenant", str(number)),)), now=0)
     assert recent_jobs.add(ACME, now=0) < first
     assert recent_jobs.add(ACME, now=10 * HALF_LIFE_SECONDS) == first

@@ -140,6 +140,7 @@ class JobDispatcher:
     async def _start_pass(self) -> None:
         if self.lanes.limits != self._context.policy.limits:
             self.lanes.set_limits(self._context.policy.limits)
+        self.lanes.nest_labels()
         may_be_blocked = self._turns.next_due_at < math.inf
         freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
         self.sorter.follow_snapshot()
@@ -162,23 +163,22 @@ class JobDispatcher:
         has_shared_limit = any(not limit.label for limit in self.lanes.limits)
         round_size = 1 if has_shared_limit else MAX_LANES_PER_ROUND
         has_progressed = False
-        while not self._queue.is_busy and (lanes := self._choose_lanes(round_size)):
-            await asyncio.gather(*[self._give_turn(lane, self._size_turn(lane)) for lane in lanes])
+        while not self._queue.is_busy and (shares := self._choose_lanes(round_size)):
+            await asyncio.gather(
+                *[self._give_turn(lane, self._size_turn(lane, share)) for lane, share in shares.items()]
+            )
             round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
             has_progressed = True
         return has_progressed
 
-    def _size_turn(self, lane: Lane) -> int:
+    def _size_turn(self, lane: Lane, share: int) -> int:
         """Return how many jobs a turn wakes: one, or more if the queue's window has as much room for every lane."""
-        room = self.sorter.get_room_by_queue().get(lane.key.queue, MAX_TURN_SIZE)
-        lane_count = self._turns.count_candidates(lane.key.queue)
-        return max(1, min(lane.turn_size, len(lane.jobs), room // lane_count))
+        return min(lane.turn_size, len(lane.jobs), share)
 
-    def _choose_lanes(self, max_count: int) -> list[Lane]:
+    def _choose_lanes(self, max_count: int) -> dict[Lane, int]:
         room_by_queue = self.sorter.get_room_by_queue()
-        full_queues = [queue for queue, room in room_by_queue.items() if not room]
         rooms = [room for room in room_by_queue.values() if room]
-        return self._turns.choose_lanes(min([max_count, *rooms]), full_queues)
+        return self._turns.choose_lanes(min([max_count, *rooms]), room_by_queue, MAX_TURN_SIZE)
 
     async def _give_turn(self, lane: Lane, size: int) -> None:
         tokens = [token_hex(4) for _ in range(size)]

@@ -5,15 +5,23 @@ from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
-from meshq.core.jobs.labels import split_labels
-from meshq.core.jobs.limits import Allowance, JobLimit, find_allowances, get_depth
+from meshq.core.jobs.limits import (
+    Allowance,
+    JobLimit,
+    Label,
+    find_allowances,
+    get_depth,
+    list_label_names,
+    select_labels,
+)
 from meshq.core.jobs.updates import Defer
 from meshq.core.protocol.message import Request
 from meshq.interfaces import Delivery
-from meshq_sidecar.inbound.jobs.limits.turns import Group, Turns
+from meshq_sidecar.inbound.jobs.limits.turns import Branch, Group, Turns
 
 _get_rank = attrgetter("rank")
 
@@ -60,8 +68,8 @@ class LaneKey(NamedTuple):
     allowances: tuple[Allowance, ...]
     depth: int
     """A child must not wait behind a job that is not deep enough to borrow its parent's permit."""
-    tenant: tuple[str, ...]
-    """The values of all labels that the limits name, so that they also take turns at slots and unlabelled limits."""
+    labels: tuple[Label, ...]
+    """Those that the limits name, so that they also take turns at slots and unlabelled limits."""
     queue: str
 
     @property
@@ -104,6 +112,11 @@ class Lanes:
         self.turns: Turns[Lane] = Turns()
         self.total_concurrency = 0
         """An upper bound of the jobs that can run concurrently, of all lanes that have a concurrency."""
+        self._label_names: list[str] = []
+        self._nested_names: list[str] = []
+        """The same names, outermost first."""
+        self._job_counts_by_label: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """By name and value."""
         self._lane_counts_by_concurrency: Counter[Allowance] = Counter()
         self._lane_counts_by_queue: Counter[str] = Counter()
         self._lanes: OrderedDict[LaneKey, Lane] = OrderedDict()  # a dict finds its first item slowly after deletions
@@ -130,10 +143,25 @@ class Lanes:
     def set_limits(self, limits: tuple[JobLimit, ...]) -> None:
         jobs = self.list_jobs()
         self.limits = limits
+        self._label_names = self._nested_names = list_label_names(limits)
+        self._job_counts_by_label.clear()
         for lane in list(self):
             self._remove_lane(lane)
         for job in jobs:
             self.add(job)
+
+    def nest_labels(self) -> None:
+        """Let a label with many values, such as a document, take turns within one with few, such as a tenant.
+
+        A small difference changes nothing, because all lanes lose their place.
+        """
+        value_counts = {name: len(self._job_counts_by_label[name]) for name in self._nested_names}
+        if any(outer > 2 * inner for outer, inner in pairwise(filter(None, value_counts.values()))):
+            self._nested_names = sorted(value_counts, key=value_counts.__getitem__)
+            for lane in self:
+                self.turns.remove(lane)
+            for lane in self:
+                self._line_up(lane, lane.jobs[0])
 
     def find_long_lane(self, request: Request, queue: str) -> Lane | None:
         """Return the lane that a job would join, if it is long."""
@@ -142,14 +170,22 @@ class Lanes:
         return lane if lane is not None and self._is_long(lane) else None
 
     def _is_long(self, lane: Lane) -> bool:
-        return len(lane.jobs) > self.job_count / len(self._lanes) / 2
+        return min(self._compare_with_averages(lane)) > 1 / 2
+
+    def _compare_with_averages(self, lane: Lane) -> list[float]:
+        """Return the number of jobs in a lane and, if it has several labels, with each of them, in averages."""
+        ratios = [len(lane.jobs) * len(self._lanes) / self.job_count]
+        if len(lane.key.labels) > 1:
+            for name, value in lane.key.labels:
+                counts = self._job_counts_by_label[name]
+                ratios.append(counts[value] * len(counts) / self.job_count)
+        return ratios
 
     def _build_key(self, limits: tuple[JobLimit, ...], path: bytes, labels: str, depth: int, queue: str) -> LaneKey:
-        values = split_labels(labels)
         return LaneKey(
             allowances=tuple(find_allowances(limits, path, labels)),
             depth=depth,
-            tenant=tuple([values.get(limit.label, "") for limit in self.limits]),
+            labels=select_labels(self._label_names, labels),
             queue=queue,
         )
 
@@ -157,6 +193,7 @@ class Lanes:
         key = self._build_key(() if job.is_exempt else self.limits, job.path, job.labels, job.depth, job.queue)
         job.lane = self._lanes.get(key) or self._add_lane(key, job)
         insort(job.lane.jobs, job, key=_get_rank)
+        self._count_labels(key.labels, 1)
         self._jobs_by_digest[job.digest] = job
         self._jobs_by_subscription[job.subscription_index][job] = None
         return job.lane
@@ -167,10 +204,18 @@ class Lanes:
             return
         job.lane = None
         del lane.jobs[bisect_left(lane.jobs, job.rank, key=_get_rank)]
+        self._count_labels(lane.key.labels, -1)
         del self._jobs_by_digest[job.digest]
         del self._jobs_by_subscription[job.subscription_index][job]
         if not lane.jobs:
             self._remove_lane(lane)
+
+    def _count_labels(self, labels: tuple[Label, ...], change: int) -> None:
+        for name, value in labels:
+            counts = self._job_counts_by_label[name]
+            counts[value] += change
+            if not counts[value]:
+                del counts[value]
 
     def discard_lost_jobs(self) -> None:
         """Drop the jobs of each lost channel, which the broker delivers again. They are their subscription's oldest."""
@@ -181,14 +226,25 @@ class Lanes:
     def _add_lane(self, key: LaneKey, job: LimitedJob) -> Lane:
         lane = Lane(key, created_at=job.held_at)
         self._lanes[key] = lane
-        shared = find_allowances([limit for limit in self.limits if not limit.label], job.path, labels="")
-        self.turns.add(lane, Group(key.queue, key.depth, tuple(shared)), key.allowances, job.held_at)
+        self._line_up(lane, job)
         self._lane_counts_by_queue[key.queue] += 1
         if (tightest := key.tightest_concurrency) is not None:
             if tightest not in self._lane_counts_by_concurrency:
                 self.total_concurrency += tightest.concurrency
             self._lane_counts_by_concurrency[tightest] += 1
         return lane
+
+    def _line_up(self, lane: Lane, job: LimitedJob) -> None:
+        def find_by_label(name: str) -> tuple[Allowance, ...]:
+            limits = [limit for limit in self.limits if limit.label == name and not job.is_exempt]
+            return tuple(find_allowances(limits, job.path, job.labels))
+
+        key = lane.key
+        values = dict(key.labels)
+        branches = [
+            Branch((name, values[name]), find_by_label(name)) for name in self._nested_names[:-1] if name in values
+        ]
+        self.turns.add(lane, Group(key.queue, key.depth, find_by_label("")), branches, key.allowances, job.held_at)
 
     def _remove_lane(self, lane: Lane) -> None:
         del self._lanes[lane.key]
@@ -210,7 +266,9 @@ class Lanes:
         if self._is_long(new_job.lane):
             last_job = new_job.lane.jobs[-1]
             return last_job if last_job.rank.negated_priority > new_job.rank.negated_priority else new_job
-        average_length = self.job_count / len(self._lanes)
-        while len((lane := next(iter(self))).jobs) < average_length:
+        for _ in range(len(self._lanes)):
+            lane = next(iter(self))
+            if self._is_long(lane) and max(self._compare_with_averages(lane)) >= 1:
+                return lane.jobs[-1]
             self._lanes.move_to_end(lane.key)  # so that the next search need not pass it again
-        return lane.jobs[-1]
+        return new_job

@@ -3,21 +3,42 @@
 Each lane draws a *ticket* when it appears and after each turn, and the lowest ticket that is not blocked goes next. That
 alone would starve a lane whose allowances are never free together. So a lane that has been overtaken at two of them
 gets precedence at the one that is free less often, which higher tickets then leave unused.
+
+A tenant with a thousand documents must not get a thousand turns. So with several labels, the lanes that share a value
+form a *branch*, which draws tickets like one lane, and divides each of its turns among them.
 """
 
 import math
-from bisect import bisect_left, insort
-from collections.abc import Collection, Iterable
+from collections import OrderedDict
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
-from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from meshq.core.jobs.limits import Allowance
+from meshq.core.jobs.limits import Allowance, Label
+from meshq_sidecar.inbound.jobs.limits.ticket_tree import Node, get_ticket
 
 PRECEDENCE_TURNS = 2
 """Precedence lasts this many of its allowance's turns: one until it is free, and one until the others are."""
+MIN_BRANCH_TURN_SIZE = 2
+"""Asking for a second job tells a branch, in the same round trip, when its next turn is due."""
+
+
+class Group(NamedTuple):
+    """What blocks the lanes of all tenants together."""
+
+    queue: str
+    depth: int
+    allowances: tuple[Allowance, ...]
+    """Those of the limits without a label."""
+
+
+class Branch(NamedTuple):
+    """What blocks the lanes with one value of a label together."""
+
+    label: Label
+    allowances: tuple[Allowance, ...]
 
 
 @dataclass(slots=True, eq=False)
@@ -30,13 +51,27 @@ class _Line:
     """The time between the last two turns."""
     highest_served_ticket: int = -1
     blocked_until: float = -math.inf
-    tickets: list[int] = field(default_factory=list)
-    """In ascending order."""
-    set_aside: set[int] = field(default_factory=set)
-    """The tickets that have left their group's candidates until this line changes."""
+    lanes: OrderedDict[_Node, None] = field(default_factory=OrderedDict)
+    """In the order of their tickets."""
+    set_aside: set[_Node] = field(default_factory=set)
+    """The lanes and branches that are no candidates until this line changes."""
 
     def estimate_turn_seconds(self, now: float) -> float:
         return max(self.last_turn_seconds, now - self.last_turn_at)
+
+
+@dataclass(slots=True)
+class _Needs:
+    """What a group, a branch or a lane needs for a turn."""
+
+    group: Group
+    lines: list[_Line]
+    """Those that all of its lanes need."""
+    turn_size: int = MIN_BRANCH_TURN_SIZE
+    """How many jobs a branch's next turn may wake. It doubles until a refusal."""
+
+
+type _Node = Node[_Needs]
 
 
 class _Precedence(NamedTuple):
@@ -44,24 +79,7 @@ class _Precedence(NamedTuple):
     until: float
 
 
-class Group(NamedTuple):
-    """What blocks the lanes of all tenants together."""
-
-    queue: str
-    depth: int
-    shared_allowances: tuple[Allowance, ...]
-    """Those of the limits without a label."""
-
-
-@dataclass(slots=True, eq=False)
-class _Entry[LaneT]:
-    lane: LaneT
-    group: Group
-    lines: list[_Line]
-    ticket: int
-
-
-class Turns[LaneT]:
+class Turns[LaneT: Hashable]:
     """The order of the lanes, and the refusals that still stand."""
 
     def __init__(self) -> None:
@@ -70,10 +88,9 @@ class Turns[LaneT]:
         self._sequence = count()
         self._pass_end_ticket = 0
         self._unserved_queues: Collection[str] = ()
-        self._entries: dict[LaneT, _Entry[LaneT]] = {}
-        self._entries_by_ticket: dict[int, _Entry[LaneT]] = {}
-        self._candidates: dict[Group, list[int]] = {}
-        """The tickets that are not set aside, in ascending order."""
+        self._root: _Node = Node(_Needs(Group("", 0, ()), []))
+        """Has the groups, which have branches and lanes."""
+        self._leaves: dict[LaneT, _Node] = {}
         self._lines: dict[str, dict[int, _Line]] = {}
         """By allowance name and depth."""
         self._precedences: dict[_Line, _Precedence] = {}
@@ -82,51 +99,42 @@ class Turns[LaneT]:
 
     # --- membership ---------------------------------------------------------------------------------------------------
 
-    def add(self, lane: LaneT, group: Group, allowances: Iterable[Allowance], now: float) -> None:
-        lines = [
-            self._lines.setdefault(allowance.name, {}).setdefault(group.depth, _Line(allowance, last_turn_at=now))
+    def add(
+        self, lane: LaneT, group: Group, branches: Sequence[Branch], allowances: Iterable[Allowance], now: float
+    ) -> None:
+        """Add a lane below `branches`, outermost first. Its `allowances` include theirs and the group's."""
+        lines = {
+            allowance: self._lines.setdefault(allowance.name, {}).setdefault(group.depth, _Line(allowance, now))
             for allowance in allowances
-        ]
-        self._entries[lane] = _Entry(lane, group, lines, ticket=next(self._sequence))
-        self._line_up(self._entries[lane])
+        }
+        parent = self._root
+        for key in (group, *branches):
+            if key not in parent.children:
+                needs = _Needs(group, [*parent.value.lines, *[lines[each] for each in key.allowances]])
+                parent.add_child(key, needs, next(self._sequence), is_leaf=False)
+            parent = parent.children[key]
+        leaf = parent.add_child(lane, _Needs(group, list(lines.values())), next(self._sequence), is_leaf=True)
+        self._leaves[lane] = leaf
+        for line in leaf.value.lines:
+            line.lanes[leaf] = None
 
     def remove(self, lane: LaneT) -> None:
-        entry = self._entries.pop(lane)
-        self._leave_lines(entry)
-        for line in entry.lines:
+        leaf = self._leaves.pop(lane)
+        leaf.remove()
+        for line in leaf.value.lines:
+            self._end_precedence(line, leaf)
+            del line.lanes[leaf]
             lines_by_depth = self._lines[line.allowance.name]
-            if not line.tickets:
-                del lines_by_depth[entry.group.depth]
+            if not line.lanes:
+                del lines_by_depth[leaf.value.group.depth]
             if not lines_by_depth:
                 del self._lines[line.allowance.name]
-        if not self._entries:
+        if not self._leaves:
             self._timers.clear()
 
-    def _line_up(self, entry: _Entry[LaneT]) -> None:
-        self._entries_by_ticket[entry.ticket] = entry
-        self._candidates.setdefault(entry.group, []).append(entry.ticket)
-        for line in entry.lines:
-            line.tickets.append(entry.ticket)
-
-    def _leave_lines(self, entry: _Entry[LaneT]) -> None:
-        del self._entries_by_ticket[entry.ticket]
-        if not any(entry.ticket in line.set_aside for line in entry.lines):
-            self._remove_candidate(entry)
-        for line in entry.lines:
-            del line.tickets[bisect_left(line.tickets, entry.ticket)]
-            line.set_aside.discard(entry.ticket)
-            self._end_precedence(line, entry)
-
-    def _remove_candidate(self, entry: _Entry[LaneT]) -> None:
-        tickets = self._candidates[entry.group]
-        del tickets[bisect_left(tickets, entry.ticket)]
-        if not tickets:
-            del self._candidates[entry.group]
-
     def _restore_candidates(self, line: _Line) -> None:
-        for ticket in line.set_aside:
-            insort(self._candidates.setdefault(self._entries_by_ticket[ticket].group, []), ticket)
-        line.set_aside.clear()
+        while line.set_aside:
+            line.set_aside.pop().restore()
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
@@ -148,102 +156,128 @@ class Turns[LaneT]:
             _, _, line = heappop(self._timers)
             self._restore_candidates(line)
 
-    def choose_lanes(self, max_count: int, full_queues: Collection[str] = ()) -> list[LaneT]:
-        """Return the next lanes of this pass. A lane is returned again until `block` or `end_turn` is called for it."""
-        closed_queues = {*self._unserved_queues, *full_queues}
-        groups = [group for group in self._candidates if group.queue not in closed_queues]
-        entries = [entry for group in groups for entry in self._choose_in_group(group, max_count)]
-        entries.sort(key=attrgetter("ticket"))
-        return [entry.lane for entry in entries[:max_count]]
+    def choose_lanes(self, max_count: int, room_by_queue: Mapping[str, int], default_room: int) -> dict[LaneT, int]:
+        """Return the lanes of this pass's next turns, with their shares of their queue's room, in jobs.
 
-    def count_candidates(self, queue: str) -> int:
-        """Return the number of a queue's lanes, without those that their own limits are known to block."""
-        return sum(len(tickets) for group, tickets in self._candidates.items() if group.queue == queue)
+        A lane is returned again until `block` or `end_turn` is called for it.
+        """
+        nodes = [
+            node
+            for group in list(self._root.candidates)
+            if (queue := group.value.group.queue) not in self._unserved_queues and room_by_queue.get(queue) != 0
+            for node in self._list_open_children(group, max_count)
+        ]
+        shares: dict[LaneT, int] = {}
+        for node in sorted(nodes, key=get_ticket)[:max_count]:
+            queue = node.value.group.queue
+            rival_count = sum(len(each.candidates) for each in self._root.candidates if each.value.group.queue == queue)
+            shares |= self._divide_turn(node, max(1, room_by_queue.get(queue, default_room) // rival_count))
+        return shares
 
     def get_permitted_turn_seconds(self, lane: LaneT) -> float | None:
         """Return the time between two of a lane's jobs if it gets its share of each rate; None unless it has only rates."""
-        lines = self._entries[lane].lines
+        lines = self._leaves[lane].value.lines
         if not lines or not all(line.allowance.is_rate for line in lines):
             return None
-        return max(line.allowance.interval_ms * len(line.tickets) for line in lines) / 1000
+        return max(line.allowance.interval_ms * len(line.lanes) for line in lines) / 1000
 
-    def _choose_in_group(self, group: Group, max_count: int) -> list[_Entry[LaneT]]:
-        tickets = self._candidates[group]
-        chosen: list[_Entry[LaneT]] = []
-        while len(chosen) < min(max_count, len(tickets)):
-            entry = self._entries_by_ticket[tickets[len(chosen)]]
-            closed = self._list_closed_lines(entry)
-            if entry.ticket > self._pass_end_ticket or any(
-                line.allowance in group.shared_allowances for line in closed
-            ):
+    def _divide_turn(self, node: _Node, size: int) -> dict[LaneT, int]:
+        if node.is_leaf:
+            return {cast("LaneT", node.key): size}
+        size = min(size, node.value.turn_size)
+        node.value.turn_size = 2 * size
+        children = self._list_open_children(node, size)
+        shares: dict[LaneT, int] = {}
+        for child in children:
+            shares |= self._divide_turn(child, size // len(children))
+        return shares
+
+    def _list_open_children(self, parent: _Node, max_count: int) -> list[_Node]:
+        """Return the first children that have a lane which is due, and set aside the blocked ones among them."""
+        chosen: list[_Node] = []
+        index = 0
+        while len(chosen) < max_count and index < len(parent.candidates):
+            node = parent.candidates[index]
+            closed = self._list_closed_lines(node)
+            if node.ticket > self._pass_end_ticket or any(line in parent.value.lines for line in closed):
                 break  # the same is true of all higher tickets
             if closed:
-                self._set_aside(entry, closed[0])
-            else:
-                chosen.append(entry)
+                self._set_aside(node, closed[0])
+            elif node.is_leaf or self._list_open_children(node, 1):
+                chosen.append(node)
+            index += node in parent.candidates[index : index + 1]
         return chosen
 
-    def _list_closed_lines(self, entry: _Entry[LaneT]) -> list[_Line]:
-        return [line for line in entry.lines if line.blocked_until > self._now or self._must_leave_unused(line, entry)]
+    def _list_closed_lines(self, node: _Node) -> list[_Line]:
+        return [
+            line
+            for line in node.value.lines
+            if line.blocked_until > self._now or (node.is_leaf and self._must_leave_unused(line, node))
+        ]
 
-    def _set_aside(self, entry: _Entry[LaneT], line: _Line) -> None:
-        self._remove_candidate(entry)
-        line.set_aside.add(entry.ticket)
+    def _set_aside(self, node: _Node, line: _Line) -> None:
+        node.set_aside()
+        line.set_aside.add(node)
         if line.blocked_until <= self._now:  # a refusal already has its timer
             heappush(self._timers, (self._precedences[line].until, next(self._sequence), line))
 
     def find_blocker(self, lane: LaneT) -> Allowance | None:
-        return next((line.allowance for line in self._list_closed_lines(self._entries[lane])), None)
+        return next((line.allowance for line in self._list_closed_lines(self._leaves[lane])), None)
 
     def block(self, lane: LaneT, allowance_name: str, until: float) -> None:
         """Record a refusal, which stands for all lanes of this depth. Does nothing if the lane has been removed."""
-        entry = self._entries.get(lane)
-        if entry is None:
+        leaf = self._leaves.get(lane)
+        if leaf is None:
             return
-        blocker = self._lines[allowance_name][entry.group.depth]
+        blocker = self._lines[allowance_name][leaf.value.group.depth]
         blocker.blocked_until = until
         heappush(self._timers, (until, next(self._sequence), blocker))
-        for line in entry.lines:
+        for node in leaf.iter_path():
+            if blocker in node.value.lines:
+                node.value.turn_size = MIN_BRANCH_TURN_SIZE
+        for line in leaf.value.lines:
             if line.estimate_turn_seconds(self._now) < blocker.estimate_turn_seconds(self._now):
-                self._end_precedence(line, entry)
+                self._end_precedence(line, leaf)
 
     def end_turn(self, lane: LaneT) -> None:
         """Move a lane whose allowances were reserved behind all others. Does nothing if it has been removed."""
-        entry = self._entries.get(lane)
-        if entry is None:
+        leaf = self._leaves.get(lane)
+        if leaf is None:
             return
-        for line in entry.lines:
+        for line in leaf.value.lines:
             line.last_turn_seconds = self._now - line.last_turn_at
             line.last_turn_at = self._now
-            line.highest_served_ticket = max(line.highest_served_ticket, entry.ticket)
-            if line.tickets[0] != entry.ticket:
-                self._give_precedence_if_starving(self._entries_by_ticket[line.tickets[0]], line)
-        self._leave_lines(entry)
-        entry.ticket = next(self._sequence)
-        self._line_up(entry)
+            line.highest_served_ticket = max(line.highest_served_ticket, leaf.ticket)
+            if (first := next(iter(line.lanes))) is not leaf:
+                self._give_precedence_if_starving(first, line)
+        for line in leaf.value.lines:
+            self._end_precedence(line, leaf)
+            line.lanes.move_to_end(leaf)
+        for node in leaf.iter_path():
+            node.draw(next(self._sequence))
 
     # --- precedence ---------------------------------------------------------------------------------------------------
 
     def list_allowances_with_precedence(self) -> list[Allowance]:
         return [line.allowance for line, precedence in self._precedences.items() if precedence.until > self._now]
 
-    def _give_precedence_if_starving(self, entry: _Entry[LaneT], missed: _Line) -> None:
+    def _give_precedence_if_starving(self, leaf: _Node, missed: _Line) -> None:
         """Handle a lane's missed turn. It is starving if it was also overtaken at every allowance that blocks it."""
-        blockers = [line for line in entry.lines if line is not missed and line.blocked_until > self._now]
-        is_starving = bool(blockers) and all(line.highest_served_ticket > entry.ticket for line in blockers)
-        if not is_starving or entry.group.queue in self._unserved_queues:
+        blockers = [line for line in leaf.value.lines if line is not missed and line.blocked_until > self._now]
+        is_starving = bool(blockers) and all(line.highest_served_ticket > leaf.ticket for line in blockers)
+        if not is_starving or leaf.value.group.queue in self._unserved_queues:
             return
         slowest = max(missed, *blockers, key=lambda line: line.estimate_turn_seconds(self._now))
-        if not self._must_leave_unused(slowest, entry):
+        if not self._must_leave_unused(slowest, leaf):
             until = self._now + PRECEDENCE_TURNS * slowest.estimate_turn_seconds(self._now)
-            self._precedences[slowest] = _Precedence(entry.ticket, until)
+            self._precedences[slowest] = _Precedence(leaf.ticket, until)
 
-    def _must_leave_unused(self, line: _Line, entry: _Entry[LaneT]) -> bool:
+    def _must_leave_unused(self, line: _Line, leaf: _Node) -> bool:
         """Return whether a lower ticket has precedence at the line. Two lanes therefore never wait for each other."""
         precedence = self._precedences.get(line)
-        return precedence is not None and precedence.ticket < entry.ticket and precedence.until > self._now
+        return precedence is not None and precedence.ticket < leaf.ticket and precedence.until > self._now
 
-    def _end_precedence(self, line: _Line, owner: _Entry[LaneT]) -> None:
+    def _end_precedence(self, line: _Line, owner: _Node) -> None:
         if line in self._precedences and self._precedences[line].ticket == owner.ticket:
             del self._precedences[line]
             self._restore_candidates(line)
