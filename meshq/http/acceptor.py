@@ -28,7 +28,8 @@ from meshq.runtime.tasks import BackgroundTasks, TimerGroup
 
 log = logging.getLogger(__name__)
 
-LISTEN_BACKLOG = 1024
+LISTEN_BACKLOG = 4096
+"""Linux's default maximum. It can reset the connections that have no room in the backlog."""
 MAX_SETUPS_PER_ITERATION = 32
 """How many new connections a listener sets up in one event-loop iteration, so that established ones are served too."""
 BUSY_TURNS_PER_SETUP = 4
@@ -62,7 +63,7 @@ class PlainListener:
 
     Args:
         protocol_factory: Creates the protocol for each connection.
-        max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
+        count_room: Returns how many more connections may wait for their setup. Further ones stay in the backlog.
         request_queue: The queue in which the connections' requests wait for the CPU.
         is_http_only: Whether a connection can be dropped without a look at its protocol.
     """
@@ -70,7 +71,7 @@ class PlainListener:
     def __init__(
         self,
         protocol_factory: Callable[[], asyncio.BaseProtocol],
-        max_waiting: int,
+        count_room: Callable[[], int],
         request_queue: RequestQueue,
         *,
         is_http_only: bool = False,
@@ -78,7 +79,7 @@ class PlainListener:
         self._request_queue = request_queue
         self._is_http_only = is_http_only
         self._protocol_factory = protocol_factory
-        self._max_waiting = max_waiting
+        self._count_room = count_room
         self._waiting: dict[int, float] = {}
         """The time at which each connection was accepted, by file descriptor, oldest first."""
         self._loop_setup_count = 0
@@ -104,7 +105,7 @@ class PlainListener:
         now = self._loop.time()
         for listening_socket in self._sockets:
             with suppress(OSError):  # the backlog is empty, or the event loop's server will handle the same error
-                while len(self._waiting) < self._max_waiting:
+                for _ in range(self._count_room()):
                     # `accept` would also create a socket object, which doubles the cost of an abandoned connection.
                     descriptor, _ = listening_socket._accept()  # type: ignore[attr-defined]
                     self._waiting[descriptor] = now

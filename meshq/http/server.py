@@ -106,7 +106,6 @@ class Server:
         self.allows_keep_alive = True
         self._listeners: list[PlainListener | Acceptor] = []
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
-        self._max_waiting_connections = self._max_connections // 4
         self._own_connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         """This server's own connections, as an ordered set. It checks their timeouts and closes them at shutdown."""
         tracker = tracker or ConnectionTracker()
@@ -176,9 +175,14 @@ class Server:
             self._listeners.append(acceptor)
             return acceptor.port
         listener = PlainListener(
-            partial(protocol_factory, None), self._max_waiting_connections, self.request_queue, is_http_only=True
+            partial(protocol_factory, None), self._count_waiting_room, self.request_queue, is_http_only=True
         )
         return await self._listen_plain(host, port, listener)
+
+    def _count_waiting_room(self) -> int:
+        """Connections that wait for their setup may use the unused part of the limit, and a quarter more."""
+        open_count = len(self._shared_connections) + self.request_queue.waiting_connections
+        return self._max_connections + self._max_connections // 4 - open_count
 
     async def _listen_plain(self, host: str, port: int, listener: PlainListener) -> int:
         bound_port = await listener.open(host, port)
@@ -195,7 +199,7 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        listener = PlainListener(partial(Pipe, accept), self._max_waiting_connections, self.request_queue)
+        listener = PlainListener(partial(Pipe, accept), self._count_waiting_room, self.request_queue)
         await self._listen_plain(host, port, listener)
 
     def adopt(self, pipe: Pipe, context: ClientContext) -> None:

@@ -77,7 +77,7 @@ async def test_backlog_is_drained_newest_first_without_its_abandoned_http_reques
     monkeypatch.setattr(acceptor, "MAX_SETUPS_PER_ITERATION", 1)
     monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
     peers = asyncio.Queue[tuple[str, int]]()
-    listener = PlainListener(lambda: Recorder(peers.put_nowait), max_waiting=10, request_queue=RequestQueue())
+    listener = PlainListener(lambda: Recorder(peers.put_nowait), count_room=lambda: 10, request_queue=RequestQueue())
     port = await listener.open(LOOPBACK, 0)
     with ExitStack() as stack:
         first, old, abandoned, one_way = [
@@ -106,7 +106,7 @@ async def test_process_that_is_behind_sets_up_connections_one_at_a_time_only_und
     queue = RequestQueue()
     if cause == "shedding":
         queue.report_overload()
-    listener = PlainListener(lambda: Recorder(served.append), max_waiting=20, request_queue=queue)
+    listener = PlainListener(lambda: Recorder(served.append), count_room=lambda: 20, request_queue=queue)
     port = await listener.open(LOOPBACK, 0)
     with ExitStack() as stack:
         for _ in range(11):  # the event loop itself sets up the first
