@@ -16,7 +16,8 @@ The connection follows these rules:
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
   by then never reaches the handler.
 - Each request needs a turn in the server's `RequestQueue`. A connection without streams waits for it before it even
-  reads its frames, because thousands of such connections can become active together.
+  reads its frames, because thousands of such connections can become active together. Meanwhile it is not idle, and a
+  drain waits too.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
 - A streamed response (a "download") that is aborted ends with RST_STREAM, so that it cannot look complete.
 - A client that reads slowly can still send requests. If it stops reading entirely, the server stops reading too.
@@ -154,6 +155,8 @@ class Http2Connection(HttpConnection):
         self._is_draining = False
         self.is_closed = False
         self._is_processing_scheduled = False  # `_process_frames` is about to run, or is about to send
+        self._awaits_turn = False  # the unread frames may have a request
+        self._drains_after_turn = False
         self._turn_lateness: float | None = None  # of the turn in which frames are being read, until a request uses it
         self._write_paused = False
         self._read_paused = False
@@ -178,7 +181,7 @@ class Http2Connection(HttpConnection):
         elif self._server.request_queue.try_take_turn():
             self._process_frames_in_turn(lateness=0.0)
         else:
-            self._is_processing_scheduled = True
+            self._is_processing_scheduled = self._awaits_turn = True
             self._server.request_queue.wait_for_turn(self._process_frames_in_turn)
         self._pause_or_resume_reading()
 
@@ -204,9 +207,12 @@ class Http2Connection(HttpConnection):
 
     def _process_frames_in_turn(self, lateness: float) -> bool:
         is_open = not self.is_closed
+        self._awaits_turn = False
         self._turn_lateness = lateness
         self._process_frames()
         self._turn_lateness = None
+        if self._drains_after_turn:
+            self.drain()
         return is_open
 
     def _process_frames(self) -> None:
@@ -578,7 +584,9 @@ class Http2Connection(HttpConnection):
 
     def drain(self) -> None:
         """Send GOAWAY and let the open streams finish. New streams are rejected, and the client can retry them."""
-        if not (self._is_draining or self.is_closed):
+        if self._awaits_turn:
+            self._drains_after_turn = True
+        elif not (self._is_draining or self.is_closed):
             self._is_draining = True
             self._session.send_goaway(ErrorCodes.NO_ERROR)
             self._send_pending_data()
@@ -637,7 +645,7 @@ class Http2Connection(HttpConnection):
         ):
             reason = f"a frame or header block was still incomplete after {limits.header_timeout:g} s"
             self._close(reason, ErrorCodes.ENHANCE_YOUR_CALM)
-        elif not self._streams and now - self._idle_since >= self._get_idle_timeout():
+        elif self._is_idle and now - self._idle_since >= self._get_idle_timeout():
             self.drain()
         else:
             for stream in list(self._streams.values()):
@@ -649,6 +657,10 @@ class Http2Connection(HttpConnection):
                     self._check_response_progress(stream, now)
             self._dispatch_streams()
             self._send_pending_data()
+
+    @property
+    def _is_idle(self) -> bool:
+        return not (self._streams or self._awaits_turn)
 
     def _get_idle_timeout(self) -> float:
         timeout = self._context.idle_timeout or self._limits.idle_timeout
@@ -690,10 +702,12 @@ class Http2Connection(HttpConnection):
 
     @property
     def is_evictable(self) -> bool:
-        return not self._streams
+        return self._is_idle
 
     def is_waiting_for_client(self, now: float) -> bool:
-        return all(stream.request_body.is_receiving and not stream.has_response for stream in self._streams.values())
+        return not self._awaits_turn and all(
+            stream.request_body.is_receiving and not stream.has_response for stream in self._streams.values()
+        )
 
     def count_unreserved_bytes(self) -> int:
         size = SESSION_BYTES + self._session.buffered_bytes + self._transport.get_write_buffer_size()

@@ -84,18 +84,43 @@ async def test_burst_is_served_in_short_iterations_without_timeouts(
     assert {client.received.count(b"done") for client in clients} == {requests_per_client}
 
 
-async def test_waiting_request_is_neither_evicted_nor_drained(clock: ManualClock) -> None:
+each_protocol = pytest.mark.parametrize("data", [GET, encode_http2_requests(1)], ids=["http1", "http2"])
+
+
+@each_protocol
+async def test_waiting_request_is_not_evicted(clock: ManualClock, data: bytes) -> None:
     server = SlowServer(clock, Limits(max_connections=CLIENTS))
-    clients = [server.connect(GET) for _ in range(CLIENTS)]
+    clients = [server.connect(data) for _ in range(CLIENTS)]
     for _ in range(2):  # a reset would discard the first responses before their delivery
         await asyncio.sleep(0)
 
     for _ in range(100):
         server.connect(b"")
-    server.server.drain_connections()
     await server.run_until_idle()
 
-    assert all(client.received.endswith(b"done") for client in clients)
+    assert sum(b"done" in client.received for client in clients) == CLIENTS
+
+
+@each_protocol
+async def test_waiting_request_is_served_during_a_drain(clock: ManualClock, data: bytes) -> None:
+    server = SlowServer(clock)
+    clients = [server.connect(data) for _ in range(CLIENTS)]
+    for _ in range(2):
+        await asyncio.sleep(0)
+
+    await server.server.close(timeout=30)
+
+    assert sum(b"done" in client.received for client in clients) == CLIENTS
+
+
+@each_protocol
+async def test_waiting_request_has_no_idle_timeout(clock: ManualClock, data: bytes) -> None:
+    server = SlowServer(clock, Limits(idle_timeout=1))
+    clients = [server.connect(data) for _ in range(CLIENTS)]
+
+    await server.run_until_idle()
+
+    assert sum(b"done" in client.received for client in clients) == CLIENTS
 
 
 async def test_request_is_dropped_if_its_client_has_given_up_during_the_wait(clock: ManualClock) -> None:
