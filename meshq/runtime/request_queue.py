@@ -34,7 +34,7 @@ LATE_TURNS_PER_TURN = 0.25
 MULTIPLEXED_LATE_TURNS_PER_TURN = 4
 """The same for requests that share a connection. Those have already been read, and their rejections share a write."""
 MAX_WAITING_BYTES = 8 * 2**20
-"""The limit for waiting requests whose memory nothing else counts. Beyond it, the oldest start immediately."""
+"""The limit for waiting requests whose memory nothing else counts. Beyond it, the oldest of them start immediately."""
 
 StartRequest = Callable[[float], bool]
 """Starts a request, given its `HttpExchange.lateness`. Returns False if the client has given up."""
@@ -88,7 +88,9 @@ class RequestQueue:
         self._waiting.append((now, start, size))
         self._waiting_bytes += size or 0
         while size and self._waiting_bytes > MAX_WAITING_BYTES:
-            self._start_oldest(now, self._shedder.get_max_wait(now))
+            # Starting the requests that wait in their connections would free nothing, and there can be thousands.
+            index = next(index for index, (_, _, waiting_size) in enumerate(self._waiting) if waiting_size)
+            self._start_at(index, now, self._shedder.get_max_wait(now))
 
     def _begin_round(self, now: float) -> None:
         self._is_in_round = True
@@ -128,7 +130,7 @@ class RequestQueue:
         while allowance > 0 and self._get_longest_wait(now) > max_wait:
             is_multiplexed = self._waiting[0][2] is not None
             allowance -= 1 / (MULTIPLEXED_LATE_TURNS_PER_TURN if is_multiplexed else LATE_TURNS_PER_TURN)
-            self._start_oldest(now, max_wait)
+            self._start_at(0, now, max_wait)
         # The newest requests are not late themselves, but those of a low priority must yield to the waiting ones.
         min_lateness = min(1.0, self._get_longest_wait(now) / max_wait)
         take_next = self._waiting.popleft if max_wait == math.inf else self._waiting.pop
@@ -137,8 +139,9 @@ class RequestQueue:
             arrived_at, start, size = take_next()
             self._start(start, size, max(min_lateness, (now - arrived_at) / max_wait))
 
-    def _start_oldest(self, now: float, max_wait: float) -> None:
-        arrived_at, start, size = self._waiting.popleft()
+    def _start_at(self, index: int, now: float, max_wait: float) -> None:
+        arrived_at, start, size = self._waiting[index]
+        del self._waiting[index]
         self._start(start, size, (now - arrived_at) / max_wait)
 
     def _start(self, start: StartRequest, size: int | None, lateness: float) -> None:

@@ -150,3 +150,18 @@ async def test_oldest_requests_start_immediately_when_waiting_takes_too_much_mem
         queue.wait_for_turn(lambda _, number=number: not started.append(number), size=MAX_WAITING_BYTES // 4)
 
     assert started == [0, 1]
+
+
+async def test_memory_limit_does_not_start_the_requests_that_wait_in_their_connections() -> None:
+    queue = RequestQueue()
+    started = []
+    while queue.try_take_turn():
+        pass
+
+    for number in range(1006):
+        size = None if number < 1000 else MAX_WAITING_BYTES // 4
+        queue.wait_for_turn(lambda _, number=number: not started.append(number), size)
+
+    assert started == [1000, 1001]
+    await asyncio.sleep(1)
+    assert started[2:] == [*range(1000), *range(1002, 1006)]
