@@ -259,7 +259,7 @@ class OutboundProxy:
         prefix: bytes = b"",
     ) -> None:
         address = _qualify(address, self._namespace)
-        if exchange.lateness and should_shed(exchange.lateness, parsed_headers.control_headers.get(b"meshq-priority")):
+        if exchange.lateness and self._should_shed(exchange.lateness, parsed_headers):
             exchange.respond(self._caller.shed(address, mode.metric_label))
             return
         inbound_request = self._find_inbound_request(parsed_headers)
@@ -292,6 +292,15 @@ class OutboundProxy:
         exchange.release_request()
         cancel = self._caller.call(call, exchange.respond)
         exchange.on_disconnect(cancel)
+
+    def _should_shed(self, lateness: float, parsed_headers: SplitHeaders) -> bool:
+        """A running job's child is never shed, because its parent would fail and run again."""
+        if not should_shed(lateness, parsed_headers.control_headers.get(b"meshq-priority")):
+            return False
+        parent_id = parsed_headers.control_headers.get(b"meshq-parent")
+        return not parent_id or not any(
+            request.is_job and request.id.encode() == parent_id for request in self._get_in_flight_requests()
+        )
 
     def _inherit_fresh_replay(self, call: Call, options: JobOptions) -> Call:
         """Give the child of a job that was replayed with `--fresh` a new idempotency key, and thereby a new ID."""

@@ -68,3 +68,20 @@ async def test_sidecar_sheds_calls_and_reports_them_but_serves_its_api(
     ((key, stats),) = decode_window(report.request_stats).series.items()
     assert isinstance(key, NoReplyKey)
     assert (stats.failures, stats.last_failure) == (2, "overloaded")
+
+
+@pytest.mark.slow
+async def test_child_of_a_running_job_is_not_shed(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = await harness.start("documents")
+    documents.app.respond_with(200, after=60)
+    await harness.start("ocr")
+    parent_id = await documents.send("documents")
+    await asyncio.sleep(1)
+    make_requests_late(monkeypatch)
+
+    statuses = [
+        (await documents.call("ocr", "POST /", headers={"Prefer": "respond-async", "Meshq-Parent": parent})).status
+        for parent in (parent_id, "", "another")
+    ]
+
+    assert statuses == [202, 429, 429]
