@@ -124,9 +124,9 @@ def list_label_names(limits: Iterable[JobLimit]) -> list[str]:
 
 
 def select_labels(names: Iterable[str], labels: str) -> tuple[Label, ...]:
-    """Return a job's labels with these names. The jobs that have none of them share an empty one, as one tenant."""
+    """Return a job's labels with these names. A missing one is empty, so the jobs that lack it count as one tenant."""
     values = split_labels(labels)
-    return tuple([(name, values[name]) for name in names if name in values]) or (("", ""),)
+    return tuple([(name, values.get(name, "")) for name in names])
 
 
 def get_depth(job: Request) -> int:

@@ -156,7 +156,7 @@ class Lanes:
         A small difference changes nothing, because all lanes lose their place.
         """
         value_counts = {name: len(self._job_counts_by_label[name]) for name in self._nested_names}
-        if any(outer > 2 * inner for outer, inner in pairwise(filter(None, value_counts.values()))):
+        if any(outer > 2 * inner for outer, inner in pairwise(value_counts.values())):
             self._nested_names = sorted(value_counts, key=value_counts.__getitem__)
             for lane in self:
                 self.turns.remove(lane)
@@ -241,9 +241,7 @@ class Lanes:
 
         key = lane.key
         values = dict(key.labels)
-        branches = [
-            Branch((name, values[name]), find_by_label(name)) for name in self._nested_names[:-1] if name in values
-        ]
+        branches = [Branch((name, values[name]), find_by_label(name)) for name in self._nested_names[:-1]]
         self.turns.add(lane, Group(key.queue, key.depth, find_by_label("")), branches, key.allowances, job.held_at)
 
     def _remove_lane(self, lane: Lane) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from meshq_sidecar.inbound.jobs.limits import queue as held_queue
 from tests.support.harness import Harness, Pod
-from tests.unit.sidecar.inbound.jobs.test_tenant_backlogs import list_next_starts, start
+from tests.unit.sidecar.inbound.jobs.test_tenant_backlogs import list_next_starts, start, try_send
 
 pytestmark = pytest.mark.slow
 
@@ -93,3 +93,25 @@ async def test_new_documents_do_not_use_up_the_reserve_of_new_tenants(harness: H
 
     assert statuses == [202] * 5 + [429] * 7
     assert await send(shop, "small", range(1)) == [202]
+
+
+async def test_new_tenant_without_documents_takes_the_room_of_a_backlog(harness: Harness) -> None:
+    shop, ocr = await start(harness, seconds=0, limits=[DOCUMENT, {**TENANT, "rate": "1/s"}])
+    await send(shop, "huge", range(200))
+    await asyncio.sleep(2)
+
+    await try_send(shop, "small", 8)
+
+    assert (await list_next_starts(harness, ocr, 24)).count(b"small") >= 7
+
+
+@pytest.mark.parametrize("document_count", [40, 200], ids=["held", "beyond-the-held-jobs"])
+async def test_documents_without_a_tenant_count_as_one_tenant(harness: Harness, document_count: int) -> None:
+    shop, ocr = await start(harness, limits=[TENANT, DOCUMENT])
+    for document in range(document_count):
+        await shop.call("ocr", "POST /", headers={"Prefer": "respond-async", "Meshq-Label": f"document={document}"})
+    await asyncio.sleep(10)
+
+    await send(shop, "small", range(2))
+
+    assert (await list_next_starts(harness, ocr, 12)).count(b"small") == 2
