@@ -54,8 +54,7 @@ class JobDispatcher:
         self._clock = context.clock
         self._service = context.identity.service
         self._source = source
-        self.lanes = Lanes()
-        self.lanes.set_limits(context.policy.limits)
+        self.lanes = Lanes(context.policy.limits)
         self._turns = self.lanes.turns
         self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
@@ -139,8 +138,8 @@ class JobDispatcher:
 
     async def _start_pass(self) -> None:
         if self.lanes.limits != self._context.policy.limits:
-            self.lanes.set_limits(self._context.policy.limits)
-        self.lanes.nest_labels()
+            await self.lanes.set_limits(self._context.policy.limits)
+        await self.lanes.nest_labels()
         may_be_blocked = self._turns.next_due_at < math.inf
         freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
         self.sorter.follow_snapshot()

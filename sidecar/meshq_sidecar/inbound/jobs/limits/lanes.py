@@ -1,11 +1,12 @@
 """The dispatcher's index of held jobs. Jobs that need the same allowances form a *lane*, and lanes take turns."""
 
+import asyncio
 import math
 from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import batched, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -22,6 +23,9 @@ from meshq.core.jobs.updates import Defer
 from meshq.core.protocol.message import Request
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.jobs.limits.turns import Branch, Group, Turns
+
+MOVES_PER_ITERATION = 128
+"""Bounds the work of one event-loop iteration, when all jobs or lanes have to move."""
 
 _get_rank = attrgetter("rank")
 
@@ -73,6 +77,10 @@ class LaneKey(NamedTuple):
     queue: str
 
     @property
+    def missing_labels(self) -> list[str]:
+        return [name for name, value in self.labels if not value]
+
+    @property
     def tightest_concurrency(self) -> Allowance | None:
         concurrencies = [allowance for allowance in self.allowances if not allowance.is_rate]
         return min(concurrencies, key=attrgetter("concurrency"), default=None)
@@ -107,16 +115,17 @@ class Lane:
 class Lanes:
     """The lanes that have jobs. `turns` has their order."""
 
-    def __init__(self) -> None:
-        self.limits: tuple[JobLimit, ...] = ()
+    def __init__(self, limits: tuple[JobLimit, ...]) -> None:
+        self.limits = limits
         self.turns: Turns[Lane] = Turns()
         self.total_concurrency = 0
         """An upper bound of the jobs that can run concurrently, of all lanes that have a concurrency."""
-        self._label_names: list[str] = []
-        self._nested_names: list[str] = []
+        self._label_names = list_label_names(limits)
+        self._nested_names = self._label_names
         """The same names, outermost first."""
         self._job_counts_by_label: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """By name and value."""
+        self._lane_counts_by_missing_label: Counter[str] = Counter()
         self._lane_counts_by_concurrency: Counter[Allowance] = Counter()
         self._lane_counts_by_queue: Counter[str] = Counter()
         self._lanes: OrderedDict[LaneKey, Lane] = OrderedDict()  # a dict finds its first item slowly after deletions
@@ -140,28 +149,36 @@ class Lanes:
     def list_queues(self) -> list[str]:
         return [queue for queue, lane_count in self._lane_counts_by_queue.items() if lane_count]
 
-    def set_limits(self, limits: tuple[JobLimit, ...]) -> None:
-        jobs = self.list_jobs()
+    async def set_limits(self, limits: tuple[JobLimit, ...]) -> None:
         self.limits = limits
         self._label_names = self._nested_names = list_label_names(limits)
-        self._job_counts_by_label.clear()
-        for lane in list(self):
-            self._remove_lane(lane)
-        for job in jobs:
-            self.add(job)
+        for jobs in batched(self.list_jobs(), MOVES_PER_ITERATION, strict=False):
+            for job in jobs:
+                if job.lane is not None:
+                    self._leave_lane(job, job.lane)
+                    self._join_lane(job)
+            await asyncio.sleep(0)
+        self.turns.forget_refusals()
 
-    def nest_labels(self) -> None:
+    async def nest_labels(self) -> None:
         """Let a label with many values, such as a document, take turns within one with few, such as a tenant.
 
-        A small difference changes nothing, because all lanes lose their place.
+        A small difference changes nothing, because all lanes lose their place. Each lane that lacks a label counts as a
+        value, so that a rarely used label stays inside.
         """
-        value_counts = {name: len(self._job_counts_by_label[name]) for name in self._nested_names}
-        if any(outer > 2 * inner for outer, inner in pairwise(value_counts.values())):
-            self._nested_names = sorted(value_counts, key=value_counts.__getitem__)
-            for lane in self:
-                self.turns.remove(lane)
-            for lane in self:
-                self._line_up(lane, lane.jobs[0])
+        value_counts = {
+            name: len(self._job_counts_by_label[name]) + self._lane_counts_by_missing_label[name]
+            for name in self._nested_names
+        }
+        if not any(outer > 2 * inner for outer, inner in pairwise(value_counts.values())):
+            return
+        self._nested_names = sorted(value_counts, key=value_counts.__getitem__)
+        for lanes in batched(list(self), MOVES_PER_ITERATION, strict=False):
+            for lane in lanes:
+                if lane.jobs:
+                    self.turns.remove(lane)
+                    self._line_up(lane, lane.jobs[0])
+            await asyncio.sleep(0)
 
     def find_long_lane(self, request: Request, queue: str) -> Lane | None:
         """Return the lane that a job would join, if it is long."""
@@ -190,23 +207,27 @@ class Lanes:
         )
 
     def add(self, job: LimitedJob) -> Lane:
+        self._jobs_by_digest[job.digest] = job
+        self._jobs_by_subscription[job.subscription_index][job] = None
+        return self._join_lane(job)
+
+    def discard(self, job: LimitedJob) -> None:
+        if job.lane is not None:
+            self._leave_lane(job, job.lane)
+            del self._jobs_by_digest[job.digest]
+            del self._jobs_by_subscription[job.subscription_index][job]
+
+    def _join_lane(self, job: LimitedJob) -> Lane:
         key = self._build_key(() if job.is_exempt else self.limits, job.path, job.labels, job.depth, job.queue)
         job.lane = self._lanes.get(key) or self._add_lane(key, job)
         insort(job.lane.jobs, job, key=_get_rank)
         self._count_labels(key.labels, 1)
-        self._jobs_by_digest[job.digest] = job
-        self._jobs_by_subscription[job.subscription_index][job] = None
         return job.lane
 
-    def discard(self, job: LimitedJob) -> None:
-        lane = job.lane
-        if lane is None:
-            return
+    def _leave_lane(self, job: LimitedJob, lane: Lane) -> None:
         job.lane = None
         del lane.jobs[bisect_left(lane.jobs, job.rank, key=_get_rank)]
         self._count_labels(lane.key.labels, -1)
-        del self._jobs_by_digest[job.digest]
-        del self._jobs_by_subscription[job.subscription_index][job]
         if not lane.jobs:
             self._remove_lane(lane)
 
@@ -228,6 +249,7 @@ class Lanes:
         self._lanes[key] = lane
         self._line_up(lane, job)
         self._lane_counts_by_queue[key.queue] += 1
+        self._lane_counts_by_missing_label.update(key.missing_labels)
         if (tightest := key.tightest_concurrency) is not None:
             if tightest not in self._lane_counts_by_concurrency:
                 self.total_concurrency += tightest.concurrency
@@ -248,6 +270,7 @@ class Lanes:
         del self._lanes[lane.key]
         self.turns.remove(lane)
         self._lane_counts_by_queue[lane.key.queue] -= 1
+        self._lane_counts_by_missing_label.subtract(lane.key.missing_labels)
         if (tightest := lane.key.tightest_concurrency) is not None:
             self._lane_counts_by_concurrency[tightest] -= 1
             if not self._lane_counts_by_concurrency[tightest]:

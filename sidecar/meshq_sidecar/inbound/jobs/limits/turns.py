@@ -107,6 +107,8 @@ class Turns[LaneT: Hashable]:
             allowance: self._lines.setdefault(allowance.name, {}).setdefault(group.depth, _Line(allowance, now))
             for allowance in allowances
         }
+        for allowance, line in lines.items():
+            line.allowance = allowance  # a changed concurrency keeps its name
         parent = self._root
         for key in (group, *branches):
             if key not in parent.children:
@@ -148,10 +150,7 @@ class Turns[LaneT: Hashable]:
         self._now = now
         self._pass_end_ticket = next(self._sequence)
         self._unserved_queues = unserved_queues
-        for name in freed:
-            for line in self._lines.get(name, {}).values():
-                line.blocked_until = -math.inf
-                self._restore_candidates(line)
+        self._free(freed)
         while self.next_due_at <= now:
             _, _, line = heappop(self._timers)
             self._restore_candidates(line)
@@ -238,6 +237,15 @@ class Turns[LaneT: Hashable]:
         for line in leaf.value.lines:
             if line.estimate_turn_seconds(self._now) < blocker.estimate_turn_seconds(self._now):
                 self._end_precedence(line, leaf)
+
+    def forget_refusals(self) -> None:
+        self._free(list(self._lines))
+
+    def _free(self, allowance_names: Iterable[str]) -> None:
+        for name in allowance_names:
+            for line in self._lines.get(name, {}).values():
+                line.blocked_until = -math.inf
+                self._restore_candidates(line)
 
     def end_turn(self, lane: LaneT) -> None:
         """Move a lane whose allowances were reserved behind all others. Does nothing if it has been removed."""

@@ -115,3 +115,13 @@ async def test_documents_without_a_tenant_count_as_one_tenant(harness: Harness, 
     await send(shop, "small", range(2))
 
     assert (await list_next_starts(harness, ocr, 12)).count(b"small") == 2
+
+
+async def test_tenants_without_documents_do_not_share_one_turn(harness: Harness) -> None:
+    shop, ocr = await start(harness, limits=[TENANT, {"label": "document", "rate": "100/s"}])
+    await send(shop, "huge", [0, 1, 2] * 6)
+    for number in range(12):
+        await try_send(shop, f"small{number}", 3)
+    await asyncio.sleep(10)
+
+    assert (await list_next_starts(harness, ocr, 13)).count(b"huge") <= 2
