@@ -76,6 +76,15 @@ class CallQueue:
             self.delayed_ack_count += 1
             self._tasks.start(self._acknowledge_when_room(delivery, has_backlog), "ask for the next call")
 
+    def skip(self, delivery: Delivery, place: Place, has_backlog: bool) -> None:
+        """Acknowledge a copy that has started nothing. Its slot goes to the next, or each such copy would cost a turn."""
+        if has_backlog and place.has_slot and self._subscription is not None:
+            self._keep_for_next_call(self._line.transfer(place))
+            delivery.ack()
+        else:
+            place.leave()
+            self.acknowledge(delivery, has_backlog)
+
     def _on_delivery(self, delivery: Delivery) -> None:
         place = None
         if self._subscription is not None:  # otherwise the call was in transit when the consumer was cancelled
@@ -112,12 +121,15 @@ class CallQueue:
         elif self._subscription is None:
             self.reconcile()
         if has_room and has_backlog and self._subscription is not None and self._broker.state.can_consume:
-            await self._keep_for_next_call(place)
+            self._keep_for_next_call(place)
         else:
             place.leave()
 
-    async def _keep_for_next_call(self, place: Place) -> None:
+    def _keep_for_next_call(self, place: Place) -> None:
         self._reserved_places.append(place)
+        self._tasks.start(self._free_if_unused(place), "free a place for which no call arrives")
+
+    async def _free_if_unused(self, place: Place) -> None:
         await asyncio.sleep(LOOKAHEAD_SECONDS)
         if place in self._reserved_places:  # no call has arrived
             self._reserved_places.remove(place)

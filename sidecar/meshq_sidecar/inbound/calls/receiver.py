@@ -134,8 +134,8 @@ class CallReceiver:
             return
         if _is_external(message.request):  # nobody would resend it, so it is acknowledged afterwards
             await self._serve_without_caller(message)
-        call.place.leave()
-        queue.acknowledge(message.handle.delivery, has_backlog)
+            call.place.leave()
+        queue.skip(message.handle.delivery, call.place, has_backlog)
 
     async def _serve_direct(self, call: InboundCall, hold: Hold, *, was_queued: bool) -> None:
         try:

@@ -416,3 +416,21 @@ async def test_overflow_of_a_stopped_major_version_moves_to_its_successor_at_onc
     await asyncio.sleep(3)
 
     assert [call.done() and call.result().status for call in calls] == [200] * 40
+
+
+async def test_abandoned_copies_in_the_queue_do_not_each_cost_a_turn(harness: Harness) -> None:
+    orders = await start_orders(harness, seconds=2)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=False)
+    for _ in range(30):
+        await shop.send("orders")
+    await asyncio.sleep(0.1)
+    abandoned = call_in_order(shop, 20)
+    await asyncio.sleep(0.5)
+    for call in abandoned:
+        call.cancel()
+    await asyncio.sleep(0.5)
+
+    response = await shop.call("orders", "POST /99", headers={"Meshq-Timeout": "10s"})
+
+    assert (response.status, list_numbers(orders)) == (200, [99])
