@@ -28,7 +28,7 @@ local RESERVED_UNTIL = 2
 -- GCRA's burst tolerance for jobs that have waited, so that one late start does not cost the next job its turn.
 local TOLERANCE_MS = 500
 -- How long before its start a job may be woken, so that its trip through the broker does not lower the rate.
-local WAKE_LEAD_MS = 250
+local WAKE_LEAD_MS = TOLERANCE_MS
 -- How much of a rate may be reserved for jobs that have not started, so that they do not pile up at busy instances.
 local MAX_RESERVED_MS = 1000
 -- After a permit this brief, new jobs may use free permits during a wake. Otherwise one burst would make every later
@@ -36,8 +36,8 @@ local MAX_RESERVED_MS = 1000
 local BRIEF_PERMIT_MS = 100
 -- How long a turn is kept for an ordered job. It polls every second, so the dispatcher would otherwise always be first.
 local ORDERED_TURN_MS = 2000
--- How late the dispatcher can be without lowering the rate.
-local WAKE_CATCH_UP_MS = 100
+-- How late the dispatcher can be without lowering the rate. It is late while it reads a large backlog.
+local WAKE_CATCH_UP_MS = TOLERANCE_MS
 -- Live holders and the dispatcher use a bucket more often than this. After a longer gap, Redis may have been unreachable,
 -- so each permit is extended once, and its holder can renew it before another job takes it.
 local OUTAGE_GAP_MS = RECHECK_MS + 1500
