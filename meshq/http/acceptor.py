@@ -14,6 +14,7 @@ import re
 import select
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
@@ -36,7 +37,7 @@ BUSY_TURNS_PER_SETUP = 4
 OVERLOADED_TURNS_PER_SETUP = 32
 """A busy or overloaded listener's setups per iteration are `RequestQueue.round_size` divided by these."""
 DISCONNECT_POLL_SECONDS = 0.5
-"""The interval between searches for abandoned connections, each of which visits all that wait."""
+"""The interval between searches for abandoned connections."""
 MAX_ITERATION_SECONDS = 0.03
 """A process whose event-loop iterations take longer is falling behind. This is a threshold, and starts no timer.
 
@@ -44,11 +45,28 @@ A call takes about five iterations, so it then waits 0.15 s for the CPU. The val
 """
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
-_POLLRDHUP = getattr(select, "POLLRDHUP", 0)
 _REQUEST_LINE_START = re.compile(rb"[A-Z]{3,7} (?:[/*]|http://)")
 
 ProtocolFactory = Callable[[str | None], asyncio.BaseProtocol]
 """Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
+
+
+class _DisconnectWatch:
+    """Finds the waiting connections whose clients have left. `poll` would visit all, and only Linux reports a FIN."""
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll() if sys.platform == "linux" else None
+
+    def add(self, descriptor: int) -> None:
+        if self._epoll is not None:
+            self._epoll.register(descriptor, select.EPOLLRDHUP)
+
+    def remove(self, descriptor: int) -> None:
+        if self._epoll is not None:
+            self._epoll.unregister(descriptor)
+
+    def find(self, max_count: int) -> list[int]:
+        return [] if self._epoll is None else [descriptor for descriptor, _ in self._epoll.poll(0, max_count + 1)]
 
 
 class PlainListener:
@@ -86,7 +104,7 @@ class PlainListener:
         """The connections that the event loop's server has set up itself since the last `_set_up_newest`."""
         self._next_poll_at = 0.0
         self._is_overloaded = False
-        self._disconnect_poller = select.poll()
+        self._disconnects = _DisconnectWatch()
         self._loop = asyncio.get_running_loop()
         self._server: asyncio.Server | None = None
         self._sockets: list[socket.socket] = []
@@ -109,7 +127,7 @@ class PlainListener:
                     # `accept` would also create a socket object, which doubles the cost of an abandoned connection.
                     descriptor, _ = listening_socket._accept()  # type: ignore[attr-defined]
                     self._waiting[descriptor] = now
-                    self._disconnect_poller.register(descriptor, _POLLRDHUP)
+                    self._disconnects.add(descriptor)
                     self._request_queue.waiting_connections += 1
         if self._waiting and not is_setup_scheduled:
             self._is_overloaded = False
@@ -143,7 +161,7 @@ class PlainListener:
 
     def _drop_abandoned(self, now: float) -> None:
         """A FIN counts as a disconnect here, because ruling out a half-close costs too much."""
-        for descriptor, _ in self._disconnect_poller.poll(0):
+        for descriptor in self._disconnects.find(len(self._waiting)):
             is_abandoned = now - self._waiting[descriptor] >= ABANDONED_AFTER_SECONDS
             if is_abandoned and (self._is_http_only or not _has_other_protocol(descriptor)):
                 self._is_overloaded = True
@@ -151,7 +169,7 @@ class PlainListener:
 
     def _take(self, descriptor: int) -> int:
         self._request_queue.waiting_connections -= 1
-        self._disconnect_poller.unregister(descriptor)
+        self._disconnects.remove(descriptor)
         del self._waiting[descriptor]
         return descriptor
 
