@@ -110,7 +110,8 @@ class Turns[LaneT: Hashable]:
         for allowance, line in lines.items():
             line.allowance = allowance  # a changed concurrency keeps its name
         parent = self._root
-        for key in (group, *branches):
+        keys: list[Group | Branch] = [group, *branches]
+        for key in keys:
             if key not in parent.children:
                 needs = _Needs(group, [*parent.value.lines, *[lines[each] for each in key.allowances]])
                 parent.add_child(key, needs, next(self._sequence), is_leaf=False)
