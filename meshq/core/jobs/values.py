@@ -90,7 +90,7 @@ class Confirm(_Command, frozen=True, kw_only=True):
     attempt: int
     due_ms: int
     placeholders: dict[str, str]
-    """They replace these values if the job has no copy, because it must then wait for its timer anyway."""
+    """They replace these values if the job has waited and has no copy, because it must then wait for its timer anyway."""
 
 
 class Verify(_Command, frozen=True, kw_only=True):

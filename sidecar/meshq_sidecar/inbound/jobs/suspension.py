@@ -155,7 +155,8 @@ class Suspension:
             run=get_run(request),
             attempt=request.attempt,
             due_ms=self._context.clock.mesh_ms() + 1000 * delay_seconds,
-            placeholders=list_placeholders(values.fields),
+            # Until a job has waited, a duplicate submission can take the place of its retry, and needs the values too.
+            placeholders=list_placeholders(values.fields) if request.durable_options.waits else {},
         )
 
 

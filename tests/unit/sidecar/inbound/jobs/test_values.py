@@ -258,6 +258,23 @@ async def test_job_without_a_copy_leaves_its_values_to_the_broker_and_polls(harn
     assert list_hashes(harness) == []
 
 
+@pytest.mark.slow
+async def test_duplicate_that_overtakes_the_retry_of_a_large_job_gets_its_values(harness: Harness) -> None:
+    reviews, front = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
+    job_id = await front.send("reviews", "POST /review", headers=KEY, body=bytes(70_000))
+    attempt = await reviews.app.next_request()
+    assert await put(reviews, job_id, "draft", DRAFT["draft"]) == 201
+    await reviews.api("POST /v1/self/pause")
+    await front.send("reviews", "POST /review", headers=KEY, body=bytes(70_000))
+    attempt.respond(503, headers={"Retry-After": "40"})
+    await asyncio.sleep(120)
+
+    await reviews.api("POST /v1/self/resume")
+    await reviews.app.next_request()
+
+    assert await read(reviews, job_id) == DRAFT
+
+
 async def test_timer_restores_a_job_that_redis_has_lost(harness: Harness) -> None:
     reviews, front = await start_pods(harness)
     assert await put(reviews, "0" * 48, "approval") == 404, "a first start is no loss"
