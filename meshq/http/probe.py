@@ -3,16 +3,23 @@
 import asyncio
 from collections.abc import Sequence
 from functools import partial
+from string import punctuation
 from typing import NamedTuple
+from urllib.parse import quote, urljoin, urlsplit
 
 from meshq.core.http.grpc import CONTENT_TYPE_HEADER, HEALTH_PATH, MESSAGE_PREFIX_BYTES, Status
-from meshq.core.http.messages import FailureKind, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.http.messages import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_header
 from meshq.http.address import LOCALHOST, Connect, HttpAddress
 from meshq.http.http1.client import Client
 from meshq.interfaces import HttpClient
 from meshq.runtime.tasks import resolve_future
 
 MAX_RESPONSE_BYTES = 1024 * 1024
+MAX_PROBE_REQUESTS = 10
+"""Including those that follow redirects, as in the kubelet."""
+USER_AGENT = b"kube-probe/1 meshq"
+"""Some apps exempt the kubelet's probe from their login by this prefix."""
+_REDIRECT_STATUSES = frozenset({301, 302, 303, 307, 308})
 _SERVICE_FIELD_TAG = b"\x0a"
 """The protobuf tag of `HealthCheckRequest.service`."""
 _SERVING_RESPONSE = b"\x08\x01"
@@ -41,39 +48,60 @@ async def probe(
     extra_headers: Sequence[tuple[str, str]] = (),
     connect: Connect | None = None,
 ) -> ProbeResult:
-    """Check the health of the app.
+    """Check the health of the app, by the rules of the kubelet (pkg/probe/http).
 
     Args:
         port: The app's port.
-        path: Path for a GET request, which must return 2xx or 3xx. If empty, the app only has to accept a TCP
-            connection.
+        path: Path for a GET request, which must return 2xx or 3xx after any redirects within the app's port. If empty,
+            the app only has to accept a TCP connection.
         timeout: Timeout for the probe, in seconds.
         host_header: Value of the Host header; `localhost:<port>` by default.
         token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
         sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
-        extra_headers: Names and values of more headers. They replace the default headers of the same names.
+        extra_headers: Names and values of more headers. They replace the default headers of the same names, and an
+            empty one only removes its default.
         connect: Opens the connection, if the app is not on localhost.
     """
     if not path:
         return await _probe_tcp(port, timeout, connect or HttpAddress(LOCALHOST, port).connect)
-    headers = [
-        (b"Host", (host_header or f"{LOCALHOST}:{port}").encode()),
-        (b"User-Agent", b"meshq"),
-        (b"Connection", b"close"),
-    ]
+    host = host_header or f"{LOCALHOST}:{port}"
+    headers = [(b"Host", host.encode()), (b"User-Agent", USER_AGENT), (b"Accept", b"*/*"), (b"Connection", b"close")]
     if token:
         headers.append((b"Meshq-App-Token", token.encode()))
-    replaced_names = {name.lower().encode() for name, _ in extra_headers}
-    headers = [header for header in headers if header[0].lower() not in replaced_names]
-    headers += [(name.encode(), value.encode()) for name, value in extra_headers]
-    outcome = await send_request(
-        port, HttpRequest(b"GET", path.encode(), headers, body=None), timeout, sibling, connect=connect
-    )
-    if isinstance(outcome, RequestFailure):
-        return _unhealthy(f"GET {path}: {outcome.detail}", is_refused=outcome.kind is FailureKind.CONNECTION_REFUSED)
-    if 200 <= outcome.status < 400:
-        return ProbeResult(healthy=True, status=outcome.status, detail="")
-    return ProbeResult(healthy=False, status=outcome.status, detail=f"GET {path} returned {outcome.status}")
+    default_names = {name.lower() for name, _ in headers}
+    extra = [(name.encode(), value.encode()) for name, value in extra_headers]
+    headers = [(name, value) for name, value in headers if get_header(extra, name.lower()) is None]
+    headers += [(name, value) for name, value in extra if value or name.lower() not in default_names - {b"host"}]
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    target = path
+    for _ in range(MAX_PROBE_REQUESTS):
+        request = HttpRequest(b"GET", target.encode(), headers, body=None)
+        outcome = await send_request(port, request, max(0.001, deadline - loop.time()), sibling, connect=connect)
+        if isinstance(outcome, RequestFailure) and outcome.status is None:
+            is_refused = outcome.kind is FailureKind.CONNECTION_REFUSED
+            return _unhealthy(f"GET {target}: {outcome.detail}", is_refused=is_refused)
+        status = outcome.status or 0  # it alone decides, however large the body is
+        if not 200 <= status < 400:
+            return ProbeResult(healthy=False, status=status, detail=f"GET {target} returned {status}")
+        if not isinstance(outcome, HttpResponse) or not (location := _find_local_redirect(outcome, host, target)):
+            return ProbeResult(healthy=True, status=status, detail="")
+        target = location
+    return _unhealthy(f"GET {path} was redirected {MAX_PROBE_REQUESTS} times")
+
+
+def _find_local_redirect(response: HttpResponse, host: str, target: str) -> str:
+    """Return the target to which a response redirects, or "" unless that is on the same host and port."""
+    location = get_header(response.headers, b"location")
+    if response.status not in _REDIRECT_STATUSES or not location:
+        return ""
+    try:
+        url = urlsplit(urljoin(f"http://{host}{target}", quote(location, safe=punctuation)))
+    except ValueError:
+        return ""
+    if (url.scheme, url.netloc.lower()) != ("http", host.lower()):
+        return ""
+    return (url.path or "/") + (f"?{url.query}" if url.query else "")
 
 
 async def probe_grpc(client: HttpClient, service: str, timeout: float, token: str = "") -> ProbeResult:

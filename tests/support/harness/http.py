@@ -225,7 +225,7 @@ class App:
         await self.start()
 
     def _receive(self, request: AppRequest) -> None:
-        if request.headers.get("User-Agent") == "meshq" and "Meshq-Message-Id" not in request.headers:
+        if request.headers.get("User-Agent") == "kube-probe/1 meshq" and "Meshq-Message-Id" not in request.headers:
             self.probes.append(request)
             request.respond(self.health_status)
             return

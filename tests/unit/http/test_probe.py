@@ -74,3 +74,54 @@ async def test_probe_is_unhealthy_on_timeout() -> None:
         assert await with_timeout(probe(port, "/healthz", 0.05)) == ProbeResult(
             False, None, "GET /healthz: the app did not respond in time"
         )
+
+
+@pytest.mark.parametrize(
+    ("location", "status"),
+    [
+        ("/503", 503),
+        ("503", 503),
+        ("http://LOCALHOST:{port}/503", 503),
+        ("/204", 204),
+        ("/moved", None),
+        ("http://login.example/503", 301),
+        ("https://localhost:{port}/503", 301),
+        ("http://[", 301),
+    ],
+)
+async def test_probe_follows_only_redirects_within_the_app(location: str, status: int | None) -> None:
+    def respond(exchange: HttpExchange) -> None:
+        if exchange.request.target == b"/moved":
+            exchange.respond(HttpResponse(301, [(b"Location", location.format(port=port).encode())]))
+        else:
+            respond_with_path_status(exchange)
+
+    async with running_server(respond) as (_, port):
+        result = await with_timeout(probe(port, "/moved", 5.0))
+
+    assert (result.healthy, result.status) == (status in (204, 301), status)
+
+
+@pytest.mark.parametrize("status", [200, 503])
+async def test_status_of_a_large_page_decides(status: int) -> None:
+    async with running_server(lambda exchange: exchange.respond(HttpResponse(status, [], bytes(2**21)))) as (_, port):
+        result = await with_timeout(probe(port, "/", 5.0))
+
+    assert (result.healthy, result.status) == (status == 200, status)
+
+
+@pytest.mark.parametrize(
+    ("extra_headers", "accept"), [((), b"*/*"), ([("accept", "a/b")], b"a/b"), ([("Accept", "")], None)]
+)
+async def test_probe_sends_the_headers_of_the_kubelet(extra_headers, accept: bytes | None) -> None:
+    received = []
+
+    def respond(exchange: HttpExchange) -> None:
+        received.extend(exchange.request.headers)
+        exchange.respond(HttpResponse(200, []))
+
+    async with running_server(respond) as (_, port):
+        await with_timeout(probe(port, "/", 5.0, extra_headers=extra_headers))
+
+    assert get_header(received, b"user-agent").startswith(b"kube-probe/")
+    assert get_header(received, b"accept") == accept
