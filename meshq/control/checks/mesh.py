@@ -316,15 +316,16 @@ def check_redis(
         f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}"
     )
     eviction_policy = str(info.get("maxmemory_policy", "noeviction"))
-    max_memory = int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
     yield _check_info_field(
         info,
         field="maxmemory_policy",
-        has_problem=max_memory > 0 and eviction_policy != "noeviction",
+        has_problem=info.get("maxmemory") != 0 and eviction_policy != "noeviction",
         ok_message="key eviction is off",
         failure=Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({eviction_policy})", hint),
     )
+    if "maxmemory" not in info:
+        yield _unchecked("how full Redis is", "INFO has no maxmemory: give it at least 512 MiB, and watch its memory")
     yield _check_info_field(
         info,
         field="aof_enabled",

@@ -74,6 +74,7 @@ def test_check_without_its_data_is_reported_as_unchecked_instead_of_passing() ->
         "cannot check whether the mesh fits the broker's memory",
         "cannot check whether every queue has a quorum",
         "cannot check whether key eviction is off",
+        "cannot check how full Redis is",
         "cannot check whether AOF persistence is on",
         "cannot check whether its clock is in sync with this machine's",
     ]
@@ -202,6 +203,12 @@ def test_redis_problem_is_reported_with_a_hint(overrides: dict[str, Any], is_ope
     (finding,) = failed_checks(check_redis(REDIS | overrides, is_open, SIZE, NOW))
     assert finding.message == message
     assert finding.hint
+
+
+def test_redis_without_a_reported_memory_limit_is_not_taken_for_unlimited() -> None:
+    info = {name: value for name, value in REDIS.items() if name != "maxmemory"} | {"maxmemory_policy": "volatile-lru"}
+    evicts, unchecked = failed_checks(check_redis(info, False, SIZE, NOW))
+    assert (evicts.status, "how full Redis is" in unchecked.message) == (CheckStatus.FAILED, True)
 
 
 def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> None:

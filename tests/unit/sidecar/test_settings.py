@@ -539,3 +539,19 @@ async def test_max_memory_leaves_messages_in_the_queue_when_half_of_it_is_used(h
     await asyncio.sleep(1)
     assert 4 * MIB < await orders.metric("meshq_buffered_bytes") <= 8 * MIB
     assert (await harness.depth("meshq.orders.v1.call")).ready > 0
+
+
+@pytest.mark.parametrize(
+    ("info", "warning"),
+    [("used_memory:1", "does not report its maxmemory"), ("maxmemory_policy:volatile-lru", "evicts keys")],
+)
+async def test_sidecar_starts_although_redis_omits_memory_fields(
+    harness: Harness, caplog: pytest.LogCaptureFixture, info: str, warning: str
+) -> None:
+    harness.redis.keyspace.memory_info = info
+
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+
+    assert (await orders.call("orders", "POST /", headers={"Idempotency-Key": "a"})).status == 200
+    assert warning in caplog.text

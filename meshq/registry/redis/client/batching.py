@@ -83,24 +83,28 @@ class RedisBatcher:
         if error_message:
             self._mark_unavailable(error_message)
         else:
-            await self._warn_if_eviction_enabled()
+            await self._check_memory_settings()
 
-    async def _warn_if_eviction_enabled(self) -> None:
-        """Log a warning if Redis is configured to evict keys, as some managed servers are by default."""
+    async def _check_memory_settings(self) -> None:
+        """Warn if Redis evicts keys, as some managed servers do by default, or does not say what it does when full."""
         with suppress(*REDIS_ERRORS):
             async with limit_call(self._endpoint, self._round_trip_timeout):
-                (memory_info,) = await self._connection.execute([RedisCommand(key="", args=("INFO", "memory"))])
-            if (
-                isinstance(memory_info, dict)
-                and memory_info["maxmemory"]
-                and memory_info["maxmemory_policy"] != "noeviction"
-            ):
+                (info,) = await self._connection.execute([RedisCommand(key="", args=("INFO", "memory"))])
+            if not isinstance(info, dict):
+                return
+            if "maxmemory" not in info:
+                log.warning(
+                    "Redis at %s does not report its maxmemory, so meshq cannot shrink its data before Redis is full, "
+                    "and uses the quotas for 512 MiB: give it at least that, and watch its memory",
+                    self._endpoint.location,
+                )
+            if info.get("maxmemory") != 0 and info.get("maxmemory_policy", "noeviction") != "noeviction":
                 log.warning(
                     "Redis at %s evicts keys when it is full (maxmemory-policy=%s). After the first eviction, calls "
                     "with an idempotency key are rejected, because duplicates can no longer be detected: set "
                     "maxmemory-policy to noeviction",
                     self._endpoint.location,
-                    memory_info["maxmemory_policy"],
+                    info["maxmemory_policy"],
                 )
 
     async def close(self) -> None:

@@ -363,3 +363,12 @@ async def test_show_explains_an_unreadable_result(harness: Harness, result: byte
     output = await harness.cli("jobs", "show", "aaaa")
 
     assert (output.code, reason in output.out) == (0, True)
+
+
+async def test_full_redis_is_protected_although_it_omits_its_eviction_policy(harness: Harness) -> None:
+    harness.redis.keyspace.memory_info = f"maxmemory:{2**29}\r\nused_memory:{int(0.86 * 2**29)}"
+
+    await add_job(harness, "c", "mail")
+
+    (missed,) = (await harness.control("GET /v1/jobs")).json()["incomplete"]
+    assert "no room for their records" in missed
