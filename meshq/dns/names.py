@@ -10,6 +10,7 @@ A registered service's name resolves regardless of the state of its instances, b
 instance's address is the one that it registered. It is provided for diagnostics; the mesh never routes calls to it.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
@@ -46,6 +47,7 @@ NEGATIVE_TTL_SECONDS = 1
 MAX_RECORDS_PER_ANSWER = 200
 """Maximum number of records in a DNS answer. This many TXT records (50 KiB at most) fit into a TCP message."""
 MAX_TXT_STRING_BYTES = 255
+_HOST_NAME = re.compile(r"(?=.{1,253}$)(?=.*[a-z])[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*\.?")
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK_ADDRESSES
 
 
@@ -160,7 +162,10 @@ class MeshResolver:
 
     def _instance_srv_records(self, instance: Instance) -> list[Rdata]:
         port = get_http_port(instance)
-        return [] if port is None else [_srv_record(self._instance_name(instance), port)]
+        if port is None:
+            return []
+        host, _ = _split_host_port(instance.endpoints["http"])
+        return [_srv_record(self._instance_name(instance) if _normalize_ip(host) else dns.name.from_text(host), port)]
 
     def _instance_name(self, instance: Instance) -> Name:
         service, _ = split_namespace(instance.service)
@@ -213,8 +218,9 @@ class MeshResolver:
             return response
         response.answer.append(dns.rrset.from_rdata_list(name, TTL_SECONDS, records))
         # Adding the addresses of the SRV targets saves the client a query.
+        domain = dns.name.from_text(self.zone.domain)
         targets = [record.target for record in records if isinstance(record, dns.rdtypes.IN.SRV.SRV)]
-        for target, address_type in product(targets, (A, AAAA)):
+        for target, address_type in product([each for each in targets if each.is_subdomain(domain)], (A, AAAA)):
             if addresses := self._resolve_mesh_name(_split_labels(target), address_type):
                 response.additional.append(dns.rrset.from_rdata_list(target, TTL_SECONDS, addresses))
         return response
@@ -288,9 +294,9 @@ def _extract_ips(endpoints: Iterable[str]) -> list[str]:
 
 
 def get_http_port(instance: Instance) -> int | None:
-    """Return the app's HTTP port, or None if the instance registered no endpoint with an IP address and port."""
+    """Return the app's HTTP port, or None if the instance registered no endpoint with a usable host and port."""
     host, port = _split_host_port(instance.endpoints.get("http", ""))
-    return port if port and _normalize_ip(host) else None
+    return port if port and (_normalize_ip(host) or _HOST_NAME.fullmatch(host)) else None
 
 
 def _split_host_port(endpoint: str) -> tuple[str, int | None]:

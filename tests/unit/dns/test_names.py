@@ -181,3 +181,12 @@ def test_records_per_response_are_limited() -> None:
         response = MeshResolver(ZONE, large_snapshot).resolve(dns.name.from_text(name), kind)
         assert response is not None
         assert len(record_texts(response)) == MAX_RECORDS_PER_ANSWER
+
+
+def test_srv_record_of_a_component_points_to_its_registered_host_name() -> None:
+    resolver = MeshResolver(ZONE, make_snapshot(make_instance("ledger", "writer", http="Ledger.db.example:8123")))
+
+    (name,) = record_texts(resolver.resolve(dns.name.from_text("_http._tcp.ledger.mesh"), Kind.PTR))
+    response = resolver.resolve(dns.name.from_text(name), Kind.SRV)
+
+    assert (record_texts(response), response.additional) == (["0 0 8123 ledger.db.example."], [])
