@@ -339,7 +339,10 @@ class KubernetesClient:
             yield
         except httpx2.HTTPStatusError as error:
             if error.response.status_code not in ignored_statuses:
-                raise KubernetesApiError(_describe_rejection(error.response, subject)) from error
+                rejection = KubernetesApiError(_describe_rejection(error.response, subject))
+                with suppress(ValueError):  # the API server sends seconds, never a date
+                    rejection.retry_after_seconds = int(error.response.headers.get("Retry-After", "0"))
+                raise rejection from error
         except (httpx2.TimeoutException, TimeoutError) as error:
             raise KubernetesApiError(f"{api_label} did not respond in time") from error
         except httpx2.ConnectError as error:  # includes an untrusted certificate

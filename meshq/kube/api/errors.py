@@ -3,3 +3,6 @@
 
 class KubernetesApiError(Exception):
     """A request to the Kubernetes API failed. The message gives the cause and the fix."""
+
+    retry_after_seconds = 0.0
+    """How long the server has asked its client to wait."""

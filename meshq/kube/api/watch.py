@@ -17,6 +17,8 @@ NamespacedName = tuple[str, str]
 
 RETRY_DELAY_SECONDS = 1.0
 """Delay before a retry after a Kubernetes API error."""
+MAX_RETRY_DELAY_SECONDS = 60.0
+"""Bounds the `Retry-After` of an overloaded API server."""
 MIN_WATCH_SECONDS = 1.0
 """A shorter watch counts as failed, as in client-go. Resuming it could loop without ever receiving an event."""
 MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
@@ -135,7 +137,7 @@ class ObjectCache:
                     logger.warning("Kubernetes watch failed: %s; keeping the last known objects and retrying", error)
                 last_error = str(error)
                 self.is_failing = True
-                await asyncio.sleep(RETRY_DELAY_SECONDS)
+                await asyncio.sleep(min(MAX_RETRY_DELAY_SECONDS, max(RETRY_DELAY_SECONDS, error.retry_after_seconds)))
 
     async def _watch(self, version: str) -> str:
         """Apply the events of one watch. Return the version from which to resume, or "" if a listing is needed."""

@@ -151,3 +151,12 @@ async def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdow
             tcp.settimeout(WAIT_TIMEOUT_SECONDS)
             while tcp.recv(4096):  # TimeoutError if the client's socket is still open
                 pass
+
+
+@pytest.mark.parametrize(("header", "seconds"), [("8", 8), ("soon", 0)])
+async def test_rejection_says_how_long_the_server_asks_to_wait(tmp_path: Path, header: str, seconds: int) -> None:
+    async with client_receiving(tmp_path, f"429 Too Many Requests\r\nRetry-After: {header}", "{}") as client:
+        with pytest.raises(KubernetesApiError) as raised:
+            await client.list_objects(SERVICES)
+
+    assert raised.value.retry_after_seconds == seconds

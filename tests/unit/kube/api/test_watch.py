@@ -59,3 +59,19 @@ async def test_watch_resumes_unless_it_has_failed_or_an_object_was_rejected(
 
     assert source.requests == ["list", "watch 1", *next_requests]
     assert (len(cache.objects), cache.is_failing) == (object_count, False)
+
+
+async def test_cache_waits_as_long_as_an_overloaded_server_asks() -> None:
+    class OverloadedSource(Source):
+        async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[list[Any], str]:
+            self.requests.append("list")
+            error = KubernetesApiError("too many requests")
+            error.retry_after_seconds = 8
+            raise error
+
+    source = OverloadedSource([])
+    task = asyncio.create_task(ObjectCache(source, "").run())
+    await asyncio.sleep(20)
+    task.cancel()
+
+    assert source.requests == ["list"] * 3
