@@ -15,6 +15,7 @@ name: meshq
 
 x-rabbitmq: &rabbitmq
   image: rabbitmq:4.3.6-management
+  ulimits: {nofile: 65536}  # Docker 29 allows only 1,024 open files
   restart: unless-stopped
   environment:
     RABBITMQ_ERLANG_COOKIE: meshq  # shared secret with which the nodes authenticate each other

@@ -179,7 +179,8 @@ spec:
       containers:
         - name: rabbitmq
           image: {{ toJson .Values.rabbitmq.image }}
-          command: [rabbitmq-server]
+          # containerd 2 starts a container with a limit of 1,024 open files.
+          command: [sh, -c, "[ `ulimit -Sn` -ge 65536 ] || ulimit -Sn 65536 || ulimit -Sn `ulimit -Hn`; exec rabbitmq-server"]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -62,9 +62,11 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 {{ include "meshq.clusterMetadata" $component }}
-  {{- if .Values.webhook.certManager }}
-  annotations: {cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/meshq-webhook}
-  {{- end }}
+  annotations:
+    admissions.enforcer/disabled: "true" # otherwise AKS edits the selectors, and Helm's next server-side apply conflicts
+    {{- if .Values.webhook.certManager }}
+    cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/meshq-webhook
+    {{- end }}
 webhooks:
   # In namespaces labelled meshq.io/inject=enabled: every pod that does not opt out.
   - name: namespaces.inject.meshq.io
