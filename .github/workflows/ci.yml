@@ -42,4 +42,4 @@ jobs:
         with:
           go-version: "1.27"
           cache-dependency-path: scripts/setup.mk
-      - run: make ${{ matrix.target }}
+      - run: .ci/run ${{ matrix.target }}

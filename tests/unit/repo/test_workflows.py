@@ -27,6 +27,13 @@ def test_ci_runs_on_the_oldest_python_version_and_that_of_the_images() -> None:
     assert read_matrix("ci.yml", job="make")["python"] == [oldest, shipped]
 
 
+def test_ci_runs_every_part_of_the_merge_gate_through_its_script() -> None:
+    """The script keeps the tests from the runner's Docker engine, whose ports a job's container cannot reach."""
+    (targets,) = re.findall(r"set -- (.+)", (ROOT / ".ci" / "run").read_text())
+    assert set(targets.split()) <= set(read_matrix("ci.yml", job="make")["target"])
+    assert read_workflow("ci.yml")["jobs"]["make"]["steps"][-1]["run"] == ".ci/run ${{ matrix.target }}"
+
+
 def test_jobs_install_python_before_they_run_make() -> None:
     """A runner's own Python is too old. `make image` needs only Docker, and a container has its own Python."""
     for file in (ROOT / ".github" / "workflows").iterdir():
