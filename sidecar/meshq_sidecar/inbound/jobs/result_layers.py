@@ -18,6 +18,7 @@ from meshq.core.delivery.decisions import (
     RetryAfterDelay,
     SendToDeadLetters,
 )
+from meshq.core.delivery.idempotency import preserve_key
 from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse
 from meshq.core.jobs.record import DISCARDED
@@ -145,6 +146,8 @@ class JobResults:
             return
         if not is_waiting:  # the higher attempt number keeps any copy of the original message from starting
             request = attempt.request.with_delivery(line_ticket=get_line_ticket(message))
+            if key := self._jobs.get_key(message):
+                request = preserve_key(request, key)
             attempt.request = replace(request, attempt=request.attempt + 1, body=None, waiting_result=encode(result))
             if not self._has_object_store:
                 with suppress(StoreUnavailableError):

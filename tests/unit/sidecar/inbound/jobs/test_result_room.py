@@ -321,3 +321,31 @@ async def test_sdk_discards_a_result_in_advance_or_once_it_is_read() -> None:
         await mesh.serve(books)
         await (await mesh.client("shop").send("books", "POST /")).result()
     assert sorted(starts) == ["read", "unwanted"]
+
+
+@pytest.fixture
+def ten_days(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.support.harness.mesh.VIRTUAL_TEST_TIMEOUT_SECONDS", 10 * 24 * 3600)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ten_days")
+async def test_job_whose_result_has_waited_does_not_run_again_for_a_late_duplicate(harness: Harness) -> None:
+    render, shop = await start(harness)
+    fillers = [await shop.send("render", f"POST /page/{SIZE}") for _ in range(3)]
+    options = {"headers": {"Idempotency-Key": "k"}, "body": b"a page"}
+    job_id = await shop.send("render", f"POST /page/{SIZE}", **options)
+    await asyncio.sleep(10)
+    assert (await get_states(shop, [job_id]), len(render.app.requests)) == (["queued"], 4)
+    await shop.api(f"DELETE /v1/jobs/{fillers[0]}/result")
+    await asyncio.sleep(30)
+    assert await get_states(shop, [job_id]) == ["succeeded"]
+
+    options["headers"]["Meshq-Delay"] = f"{2**19 + 2**18}s"  # longer than the job's record lasts
+    await shop.send("render", f"POST /page/{SIZE}", **options)
+    await asyncio.sleep(5)
+    for seconds in (2**19, 2**18):  # one delay queue each
+        harness.clock.advance(seconds)
+        await asyncio.sleep(30)
+
+    assert (await get_states(shop, [job_id]), len(render.app.requests)) == (["succeeded"], 4)
