@@ -339,6 +339,7 @@ async def test_writes_are_rejected_when_the_write_queue_exceeds_its_byte_limit(s
 
 async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(stores: RedisStoreBackend) -> None:
     store, key = await stores.connect(), IdempotencyKey("orders", "k", "d")
+    await store.acquire_key(key, "a", LONG_TTL_SECONDS)  # loads the functions, which the lower limit could reject
     async with stores.redis() as client:
         limit = await client.config_get("proto-max-bulk-len")
         await client.config_set("proto-max-bulk-len", "1mb")
