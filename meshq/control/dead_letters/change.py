@@ -9,14 +9,16 @@ which is a scan. It notes the selected dead letters first, because a replayed me
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from meshq.control.dead_letters.body_cleanup import BodyCleanup
 from meshq.control.dead_letters.job_records import DeadLetterJobs
+from meshq.control.dead_letters.mentions import Mentions, decrement
 from meshq.control.dead_letters.operations import Operation
 from meshq.control.dead_letters.queues import DeadLetterQueues
-from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
 from meshq.control.dead_letters.views import DeadLetterFilter, matches_topic, summary_row
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
 from meshq.core.protocol.topology import LOST_QUEUE
@@ -85,7 +87,7 @@ class DeadLetterChange:
 
     queues: DeadLetterQueues
     jobs: DeadLetterJobs
-    bodies: DeadLetterBodies
+    body_cleanup: BodyCleanup
     clock: Clock
     operation: Operation
     topic: str | None
@@ -94,22 +96,22 @@ class DeadLetterChange:
     dry_run: bool
     rate: int | None = None
     _rows: list[dict[str, Any]] = field(default_factory=list)
-    _unmatched_ids: Counter[str] = field(default_factory=Counter)
-    """The mentions in the selection that no dead letter has matched yet."""
-    _matched_ids: set[str] = field(default_factory=set)
-    _body_users: Counter[str] = field(default_factory=Counter)
-    """By a stored body's key, the dead letters of this round that refer to it and remain. A job can have several."""
-    _freed_bodies: set[str] = field(default_factory=set)
+    _mentions: Mentions = field(init=False)
+    _lengths: dict[str, int] = field(default_factory=dict)
+    """The lengths of the queues that have not been scanned yet. They omit what another reader was holding."""
     _planned_refs: Counter[str] = field(default_factory=Counter)
     """With a rate, the current queue's selected dead letters that have no outcome yet."""
     _next_step_at: float = 0.0
     _round_seconds: float = 0.0
 
+    def __post_init__(self) -> None:
+        self._mentions = Mentions(self.selection)
+
     async def run(self, queue_names: list[str]) -> ChangeResult:
         """Raises `BrokerUnavailableError` if the broker fails before the first outcome."""
         progress = self.operation.progress
-        self._unmatched_ids.update([*self.selection.ids, *self.selection.repeated_ids])
-        progress.total = await self.queues.count(queue_names)
+        self._lengths = await self.queues.get_lengths(queue_names)
+        progress.total = sum(self._lengths.values())
         for queue in queue_names:
             try:
                 await self._change_queue(queue)
@@ -117,21 +119,23 @@ class DeadLetterChange:
                 if not self._rows:
                     raise
                 progress.error = progress.error or str(error)
-        remaining_count = 0 if self._has_found_all_refs else max(0, progress.total - progress.examined)
-        missing_ids = (
-            [] if progress.error else sorted(name for name in self._unmatched_ids if name not in self._matched_ids)
-        )
+        if not progress.error:
+            await self.body_cleanup.delete_unused()
+        remaining_count = 0 if self._mentions.are_exhausted else max(0, progress.total - progress.examined)
+        missing_ids = [] if progress.error else self._mentions.list_missing()
         return ChangeResult(self._rows, progress.done, progress.skipped, remaining_count, missing_ids, progress.error)
 
-    @property
-    def _has_found_all_refs(self) -> bool:
-        return self.selection.has_only_refs and not self._unmatched_ids
+    @asynccontextmanager
+    async def _scan(self, queue: str) -> AsyncIterator[QueueScan]:
+        async with self.queues.scan(queue) as scan:
+            self.operation.progress.total += scan.total - self._lengths.pop(queue, scan.total)
+            yield scan
 
     @property
     def _wanted_count(self) -> int:
         """The number of dead letters that the change may still take, up to a batch."""
         progress = self.operation.progress
-        if progress.error or self._has_found_all_refs:
+        if progress.error or self._mentions.are_exhausted:
             return 0
         limit = self.selection.limit
         return BATCH_SIZE if limit is None else min(BATCH_SIZE, limit - progress.done - progress.skipped)
@@ -145,7 +149,11 @@ class DeadLetterChange:
     async def _change_queue(self, queue: str) -> None:
         progress = self.operation.progress
         if not self._wanted_count:
-            if queue == LOST_QUEUE and self.topic != LOST_TOPIC and not (progress.error or self._has_found_all_refs):
+            if (
+                queue == LOST_QUEUE
+                and self.topic != LOST_TOPIC
+                and not (progress.error or self._mentions.are_exhausted)
+            ):
                 await self._plan(queue)  # other topics' messages are not left over
             return
         if self.rate:
@@ -153,9 +161,10 @@ class DeadLetterChange:
         while (self._planned_refs or not self.rate) and self._wanted_count:
             started_at = self.clock.monotonic()
             try:
-                async with self.queues.scan(queue) as scan:
+                async with self._scan(queue) as scan:
                     step_seconds = await self._run_round(scan, queue)
-                    await self._delete_freed_bodies(scan)
+                    if step_seconds is None and not progress.error:
+                        await self.body_cleanup.finish_scan(scan, queue)
             except QueueInUseError:
                 if not self.rate:
                     raise
@@ -177,24 +186,12 @@ class DeadLetterChange:
             else:
                 self.operation.progress.examined += 1
 
-        async with self.queues.scan(queue) as scan:
+        async with self._scan(queue) as scan:
             await scan.read_rest(note)
-
-    def _count_body_user(self, dead_letter: DeadLetterEntry) -> None:
-        if key := self.bodies.get_deletable_key(dead_letter):
-            self._body_users[key] += 1
-
-    async def _delete_freed_bodies(self, scan: QueueScan) -> None:
-        """Delete the bodies of the removed dead letters, unless another one in the queue refers to them."""
-        if self._freed_bodies and not self.operation.progress.error:
-            await scan.read_rest(lambda delivery: self._count_body_user(decode_dead_letter(delivery)))
-            for key in self._freed_bodies - self._body_users.keys():
-                await self.bodies.body_store.delete(key)
 
     async def _run_round(self, scan: QueueScan, queue: str) -> float | None:
         """Return the seconds that the round has spent on steps, or None if it was the queue's last."""
-        self._body_users.clear()
-        self._freed_bodies.clear()
+        self.body_cleanup.begin_scan()
         is_dense = self.selection.matches_all and not self.rate and queue != LOST_QUEUE
         step_seconds = 0.0
         while scan.unread_count and self._may_continue():
@@ -221,7 +218,7 @@ class DeadLetterChange:
 
         def collect(delivery: Delivery) -> bool:
             dead_letter = decode_dead_letter(delivery)
-            self._count_body_user(dead_letter)
+            self.body_cleanup.note_read(dead_letter)
             is_candidate = matches_topic(dead_letter, self.topic) and (
                 self._is_selected(dead_letter)
                 or (cleans_all and len(delivery.body) <= MAX_BROWSE_BYTES // MAX_CLEANED_DEPTH)
@@ -252,16 +249,11 @@ class DeadLetterChange:
         size = min(MAX_STEP_SIZE, self.rate or MAX_STEP_SIZE, self._wanted_count)
         while pending and len(step) < size:
             selected = pending.popleft()
-            ref = selected.dead_letter.ref
-            _decrement(self._planned_refs, ref)
-            ids = self.selection.find_ids(selected.dead_letter)
-            if ids == {ref} and ref not in self._unmatched_ids:  # an identical dead letter has taken the mention
-                self.operation.progress.examined += 1
-            else:
-                self._matched_ids |= ids
-                for name in ids:
-                    _decrement(self._unmatched_ids, name)
+            decrement(self._planned_refs, selected.dead_letter.ref)
+            if self._mentions.take(selected.dead_letter):
                 step.append(selected)
+            else:
+                self.operation.progress.examined += 1
         if self.rate:
             self._next_step_at = self.clock.monotonic() + len(step) / self.rate
         return step
@@ -276,9 +268,8 @@ class DeadLetterChange:
             outcomes = [_mark_unconfirmed(outcome) for outcome in outcomes]
         for outcome in outcomes:
             self._record(outcome)
-            if outcome.frees_body and (key := self.bodies.get_deletable_key(outcome.dead_letter)):
-                self._freed_bodies.add(key)
-                _decrement(self._body_users, key)
+            if outcome.frees_body:
+                self.body_cleanup.note_removed(outcome.dead_letter)
             await asyncio.sleep(0)
 
     def _record(self, outcome: Outcome) -> None:
@@ -292,12 +283,6 @@ class DeadLetterChange:
             self._rows.append(outcome.to_row())
         if outcome.is_fatal:
             progress.error = progress.error or outcome.detail
-
-
-def _decrement(counts: Counter[str], name: str) -> None:
-    counts[name] -= 1
-    if counts[name] <= 0:
-        del counts[name]
 
 
 def _mark_unconfirmed(outcome: Outcome) -> Outcome:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.control.dead_letters import operations
+from meshq.control.dead_letters.body_cleanup import BodyCleanup
 from meshq.control.dead_letters.change import (
     MAX_CLEANED_DEPTH,
     Action,
@@ -253,7 +254,7 @@ class DeadLetterManager:
             change = DeadLetterChange(
                 queues=self._queues,
                 jobs=self._jobs,
-                bodies=self._bodies,
+                body_cleanup=BodyCleanup(self._queues, self._bodies),
                 clock=self._clock,
                 operation=operation,
                 topic=topic,

@@ -5,11 +5,12 @@ holds the unroutable messages of all topics.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from meshq.control.dead_letters.replay_plan import get_queue_service
 from meshq.control.errors import broker_not_ready_error
 from meshq.core import names
 from meshq.core.diagnostics.findings import suggest_name
@@ -70,8 +71,14 @@ class DeadLetterQueues:
         finally:
             lock.release()
 
-    async def count(self, queues: list[str]) -> int:
-        return sum(stats.ready or 0 for stats in await self._broker.stats(queues))
+    async def get_lengths(self, queues: list[str]) -> dict[str, int]:
+        reported = {stats.queue: stats.ready or 0 for stats in await self._broker.stats(queues)}
+        return dict.fromkeys(queues, 0) | reported
+
+    async def list_for(self, services: Container[str]) -> list[str]:
+        """Return the queues that can hold dead letters of these services."""
+        queues = [queue for queue in await self._list_names() if get_queue_service(queue) in services]
+        return [*queues, topology.LOST_QUEUE]
 
     async def resolve(self, topic: str | None, namespace: str) -> TopicQueues:
         """Return the queues to search for `topic`, or if it is None, for all topics of `namespace` or of the mesh.

@@ -104,12 +104,12 @@ async def test_another_replica_sees_and_stops_an_operation(harness: Harness):
     assert [each.state for each in await other.list_recent("orders.v1")] == ["stopped"]
 
 
-async def duplicate_dead_letter(harness: Harness):
+async def duplicate_dead_letter(harness: Harness, queue="meshq.orders.v1.dead"):
     result = await (await harness.broker_client()).browse("meshq.orders.v1.dead", 1)
     (delivery,) = result.deliveries
     copy = Publication(
         exchange="",
-        routing_key=delivery.queue,
+        routing_key=queue,
         body=delivery.body,
         message_id=delivery.message_id,
         kind="dead",
@@ -133,6 +133,33 @@ async def test_identical_dead_letters_share_a_body_until_the_last_is_dropped(har
     assert (result.json()["done"], result.json()["missing"]) == (mention_count, [])
     assert len(await harness.dead_letters("orders.v1")) == 2 - mention_count
     assert (tmp_path / "default" / first["bodyObject"]).exists() == (mention_count == 1)
+
+
+@pytest.mark.parametrize("topic", ["orders.v1", "lost"])
+async def test_a_body_stays_while_a_dead_letter_in_another_queue_needs_it(harness: Harness, tmp_path, topic):
+    harness.blob_url = tmp_path.as_uri()
+    (await harness.start("orders")).app.respond_with(422)
+    await (await harness.start_client("shop", MESHQ_MAX_BODY="64KiB")).send("orders", body=bytes(100_000))
+    await asyncio.sleep(3)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    await duplicate_dead_letter(harness, "meshq.lost")
+
+    result = await harness.control(f"POST /v1/dead/{topic}/drop", json={"all": True, "limit": 1})
+
+    assert result.json()["done"] == 1
+    assert (tmp_path / "default" / dead_letter["bodyObject"]).exists()
+
+
+async def test_dead_letters_that_another_reader_was_holding_count_as_left_over(harness: Harness):
+    await fail_jobs(harness, 6)
+    held = await (await harness.broker_client()).browse("meshq.orders.v1.dead", 6)
+    drop = asyncio.ensure_future(harness.control("POST /v1/dead/orders.v1/drop", json={"all": True, "limit": 2}))
+    await asyncio.sleep(1)
+
+    await held.release()
+
+    result = (await drop).json()
+    assert (result["done"], result["remaining"]) == (2, 4)
 
 
 async def test_other_topics_unroutable_messages_do_not_count_as_left_over(harness: Harness):
