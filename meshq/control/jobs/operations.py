@@ -98,8 +98,8 @@ class JobAdmin:
     async def select_children(self, query: JobQuery, id_or_prefix: str, *, has_earlier_runs: bool) -> JobQuery:
         """Return `query` for only the children of one job. Raises like `find`."""
         parent = await self.find(id_or_prefix)
-        min_run_ms = 0 if has_earlier_runs else parent.record.fresh_replay_ms
-        return query._replace(parent=parent.id, caller=parent.service, min_run_ms=min_run_ms)
+        run_ms = None if has_earlier_runs else parent.record.fresh_replay_ms
+        return query._replace(parent=parent.id, caller=parent.service, run_ms=run_ms)
 
     async def _list_jobs(self, query: JobQuery, now_ms: int) -> tuple[list[ListedJob], list[str]]:
         """Return the top-level jobs followed by the children, and the notices about gaps in the history."""

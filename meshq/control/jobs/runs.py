@@ -19,7 +19,7 @@ def find_earlier_descendants(root: ListedJob, descendants: Iterable[ListedJob]) 
     """Return the IDs of the descendants that belong to an earlier run. Each must come after its parent."""
     run_starts: dict[str, float] = {root.id: root.record.fresh_replay_ms}
     for job in descendants:
-        is_earlier = job.record.run_ms < run_starts.get(job.record.parent, 0)
+        is_earlier = _is_earlier(job, run_starts.get(job.record.parent))
         run_starts[job.id] = inf if is_earlier else job.record.fresh_replay_ms
     return {job_id for job_id, start_ms in run_starts.items() if start_ms == inf}
 
@@ -29,16 +29,20 @@ async def read_earlier_ids(store: Store, jobs: Sequence[ListedJob]) -> set[str]:
     parents = list({(job.caller, job.record.parent) for job in jobs if job.record.parent})
     starts = await asyncio.gather(*(_read_run_start(store, *parent, MAX_ANCESTORS) for parent in parents))
     run_starts = dict(zip(parents, starts, strict=True))
-    return {job.id for job in jobs if job.record.run_ms < run_starts.get((job.caller, job.record.parent), 0)}
+    return {job.id for job in jobs if _is_earlier(job, run_starts.get((job.caller, job.record.parent)))}
 
 
-async def _read_run_start(store: Store, service: str, job_id: str, max_reads: int) -> float:
-    """Return the lowest `JobRecord.run_ms` of the job's present children. An earlier run's job has none."""
+async def _read_run_start(store: Store, service: str, job_id: str, max_reads: int) -> float | None:
+    """Return when the job's present run began: infinity if it belongs to an earlier run itself, None if it is unknown."""
     job = None
     if job_id and max_reads:
         with suppress(StoreDataError):
             job = await store.find_received_job(service, job_id)
     if job is None:
-        return 0
-    is_earlier = job.record.run_ms < await _read_run_start(store, job.caller, job.record.parent, max_reads - 1)
+        return None
+    is_earlier = _is_earlier(job, await _read_run_start(store, job.caller, job.record.parent, max_reads - 1))
     return inf if is_earlier else job.record.fresh_replay_ms
+
+
+def _is_earlier(job: ListedJob, parent_run_ms: float | None) -> bool:
+    return parent_run_ms is not None and not job.record.is_of_run(parent_run_ms)

@@ -21,14 +21,12 @@ def describe_listed_job(
     state = record.get_state(now_ms)
     if state in (JobState.FAILED, JobState.RETRYING) and not reveal:  # the error comes from the app's response body
         record = replace(record, error=redact_body(record.error))
-    # A child inherits the time of its parent's fresh replay, which precedes its own creation.
-    is_started_afresh = record.replays > 0 and (not record.parent or record.fresh_replay_ms > record.created_ms)
     fields: dict[str, Any] = {
         "query": record.query,
         "schedule": record.schedule,
         "hasChildren": record.has_children,
         "waitingForChildren": is_waiting_for_children(record, now_ms),
-        "freshReplayAt": is_started_afresh and format_unix_ms(record.fresh_replay_ms),
+        "freshReplayAt": record.is_started_afresh and format_unix_ms(record.fresh_replay_ms),
         "earlierRun": is_earlier,
     }
     if state is JobState.RETRYING:

@@ -82,3 +82,42 @@ async def test_fresh_replay_sets_the_earlier_run_apart(harness: Harness) -> None
     assert (failed["id"], failed["earlierRun"]) == (old_ids[1], True)
     assert "has started afresh" in (await replay(harness, "ocr", old_ids[1]))["detail"]
     assert (await replay(harness, "ocr", old_ids[1], force=True))["outcome"] == "replayed"
+
+
+async def test_earlier_child_that_is_forced_afresh_stays_in_its_run(harness: Harness) -> None:
+    documents, ocr = await harness.start("documents"), await harness.start("ocr")
+    ocr.app.respond_with(422)
+    parent_id = await documents.send("documents")
+    old_id = await send_page(documents, parent := await documents.app.next_request(), 1)
+    parent.respond(422)
+    await asyncio.sleep(1)
+    ocr.app.respond_with(200)
+    await replay(harness, "documents", parent_id, fresh=True)
+    new_id = await send_page(documents, await documents.app.next_request(), 1)
+    await asyncio.sleep(1)
+
+    assert (await replay(harness, "ocr", old_id, force=True, fresh=True))["outcome"] == "replayed"
+
+    tree = await get(harness, f"/v1/jobs/{parent_id}")
+    assert {job["id"]: "earlierRun" in job for job in tree["descendants"]} == {old_id: True, new_id: False}
+
+
+async def test_resubmission_sets_the_children_of_a_fresh_replay_apart(harness: Harness) -> None:
+    documents, ocr = await harness.start("documents"), await harness.start("ocr")
+    ocr.app.respond_with(200)
+    key = {"Idempotency-Key": "report"}
+    parent_id = await documents.send("documents", headers=key)
+    (await documents.app.next_request()).respond(422)
+    await asyncio.sleep(1)
+    await replay(harness, "documents", parent_id, fresh=True)
+    old_id = await send_page(documents, parent := await documents.app.next_request(), 1)
+    parent.respond(422)
+    await asyncio.sleep(1)
+
+    await documents.send("documents", headers=key)
+    new_id = await send_page(documents, await documents.app.next_request(), 1)
+
+    tree = await get(harness, f"/v1/jobs/{parent_id}")
+    assert {job["id"]: "earlierRun" in job for job in tree["descendants"]} == {old_id: True, new_id: False}
+    children = (await get(harness, f"/v1/jobs?parent={parent_id}&earlierRuns=false"))["jobs"]
+    assert [job["id"] for job in children] == [new_id]
