@@ -195,7 +195,7 @@ migration: need-bench-servers $(addprefix build/migration/,celery node_modules s
 	@$(servers-path) MESHQ_TEST_SERVERS=installed $(alone) $(bin)/python -m tests.third_party.migration $(ARGS)
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
-bench.messaging := build/bench/.installed build/moleculer/node_modules build/peers need-bench-servers need-nginx
+bench.messaging := build/bench/.installed build/bullmq/node_modules build/moleculer/node_modules build/peers need-bench-servers need-nginx
 bench.overload := build/bench/.installed need-bench-servers need-nginx
 bench.backlog := build/bench/.installed build/peers need-bench-servers
 bench.streams := build/bench/.installed need-bench-servers
@@ -206,9 +206,13 @@ bench.scaling := $(all-packages)
 $(foreach suite,control failover idle jobs registry replication,$(eval bench.$(suite) := need-bench-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
-bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
+# AGAINST=v0.1.0 adds the meshq cases of that git revision to the same rounds.
+against = $(if $(AGAINST),build/revisions/$(or $(shell git rev-parse --quiet --verify --short=8 "$(AGAINST)^{commit}"),\
+	$(error AGAINST="$(AGAINST)" is not a git revision here)))
+
+bench: $(bench.$(or $(SUITE),messaging)) $(addsuffix /.installed,$(against))  ## Run a benchmark: SUITE=name ARGS=--help
 	@$(call check-suite,$(bench-suites)) $(servers-path) MESHQ_TEST_SERVERS=installed $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
-		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(ARGS)
+		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(addprefix --against=,$(against)) $(ARGS)
 
 ##@ Generate and release
 

@@ -1,4 +1,4 @@
-"""`make bench`: compare meshq, with default settings, with plain pika, Envoy, nginx, Moleculer, Celery and Dramatiq in one run.
+"""`make bench`: compare meshq, with default settings, with plain pika, Envoy, nginx, Moleculer and four task queues in one run.
 
 In a network namespace, the benchmark starts its own three-node RabbitMQ cluster and Redis server. It prints tables, and
 writes every sample to benchmarks/results/. docs/reference/benchmarks.md describes the workloads and the method.
@@ -17,7 +17,7 @@ from statistics import median
 
 from benchmarks import calls, durable, network, page, report
 from benchmarks.measure import Host
-from benchmarks.rounds import Workload, run_rounds, select_cases, start_environment
+from benchmarks.rounds import Workload, add_revision, add_round_options, run_rounds, select_cases, start_environment
 
 RESULTS_DIR = Path(__file__).parent / "results"
 WORKLOADS = (*calls.WORKLOADS, *durable.WORKLOADS)
@@ -51,6 +51,8 @@ def main() -> None:
 
         for workload in workloads:
             print(f"\n## {workload.title}\n\n{report.format_workload(workload, samples)}")
+        if ratios := report.format_key_ratios(workloads, samples):
+            print(f"\n## Key ratios\n\n{ratios}")
         print(f"\n## Idle sidecar\n\n{idle}\n\n## Setup\n\n{setup}")
         if steal := [sample.steal_percent for each in samples.values() for sample in each]:
             print(f"- **CPU steal time:** median {median(steal):.1f}%, maximum {max(steal):.1f}%.")
@@ -69,10 +71,9 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
         + f"These run only if --only names them: {', '.join(OPTIONAL_WORKLOADS)}.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--rounds", type=int, default=5)
+    add_round_options(parser)
     parser.add_argument("--seconds", type=float, default=1.5, help="duration of a measurement, after its warm-up")
     parser.add_argument("--count", type=int, default=12_000, help="number of messages in a backlog; a multiple of 100")
-    parser.add_argument("--seed", type=int, default=7, help="seed of the shuffled order")
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--only", help="comma-separated list of WORKLOAD or WORKLOAD/CASE; the baseline always runs")
     scope.add_argument("--publish", action="store_true", help="update the benchmarks page and the README's table")
@@ -81,9 +82,10 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
         parser.error(f"--count {arguments.count} is not a multiple of {durable.BATCH_SIZE}")
     names = arguments.only.split(",") if arguments.only else [workload.name for workload in DEFAULT_WORKLOADS]
     try:
-        return arguments, select_cases(WORKLOADS, [name for name in names if name != IDLE])
+        workloads = select_cases(WORKLOADS, [name for name in names if name != IDLE])
     except ValueError as error:
         parser.error(str(error))
+    return arguments, add_revision(workloads, arguments.against)
 
 
 if __name__ == "__main__":

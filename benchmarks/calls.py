@@ -73,6 +73,8 @@ class Load(NamedTuple):
     """The duration of an open loop."""
     calls_per_page: int = 1
     """The number of sequential calls to the gRPC app that are measured as one message."""
+    headers: Sequence[str] = ()
+    """Further headers of each request, as for `benchmarks.http_load`."""
 
     def to_arguments(self, bench: BenchEnvironment) -> list[str]:
         if self.rate:
@@ -93,6 +95,7 @@ def _measure_http(
     pids: Mapping[str, Sequence[int]],
     *options: str,
 ) -> Sample:
+    options += tuple(f"--header={header}" for header in load.headers)
     command = python_command("benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench))
     if load.app == RESTART:  # only the app, so that its proxy or sidecar keeps running
         with _start_app_to_restart(bench).restarting():
@@ -312,7 +315,7 @@ def _start_sdk_callee(bench: BenchEnvironment) -> tuple[SidecarProcess, int]:
     outlives_sidecar = bench.stack.enter_context(ExitStack())
     sidecar = _add_sidecar(bench, {"MESHQ_SERVICE": SDK})
     app = outlives_sidecar.enter_context(
-        Host.start_process(python_command("benchmarks.sdk", "serve", sidecar.url, SDK))
+        Host.start_process(bench.sdk_command("benchmarks.sdk", "serve", sidecar.url, SDK))
     )
     wait_until(sidecar.is_consuming, "the app's link")
     _wait_for_call_queue(bench, SDK)
@@ -322,7 +325,7 @@ def _start_sdk_callee(bench: BenchEnvironment) -> tuple[SidecarProcess, int]:
 def _prepare_sdk(load: Load, bench: BenchEnvironment) -> Measurement:
     (callee, app_pid), caller = _start_sdk_callee(bench), _start_caller(bench, 0, reserved_for="")
     options = (f"--concurrency={load.concurrency}", f"--seconds={bench.seconds}")
-    command = python_command("benchmarks.sdk", "call", caller.url, SDK, *options)
+    command = bench.sdk_command("benchmarks.sdk", "call", caller.url, SDK, *options)
     return partial(run_client, command, {"sidecars": [caller.pid, callee.pid], "apps": [app_pid]})
 
 
@@ -473,11 +476,16 @@ _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] =
     GRPC: ("meshq, unary gRPC with grpcio", _prepare_grpc),
     "sampled": ("meshq, 1% of calls traced", partial(_prepare_tracing, 1)),
     "all": ("meshq, all calls traced", partial(_prepare_tracing, 100)),
+    "key": ("meshq, with an idempotency key", _prepare_mesh),
 }
+_CASES_WITH_REVISIONS = {MESH, QUEUED, PEER_TO_PEER, SDK, GRPC, "http1", "http2", "sampled", "all", "key"}
+"""`CAPTURED` is missing, because only one sidecar can capture calls."""
 
 
 def _build_cases(load: Load, *names: str) -> dict[str, Case]:
-    return {name: Case(_CASES[name][0], partial(_CASES[name][1], load)) for name in names}
+    return {
+        name: Case(_CASES[name][0], partial(_CASES[name][1], load), name in _CASES_WITH_REVISIONS) for name in names
+    }
 
 
 def _build_rate_workload(rate: int, seconds: float, *names: str) -> Workload:
@@ -541,6 +549,11 @@ WORKLOADS = (
         "page",
         "A page of ten sequential gRPC calls",
         _build_cases(Load(1, app=GRPC, calls_per_page=10), "direct", NGINX, MESH, PEER_TO_PEER),
+    ),
+    Workload(
+        "keyed",
+        "Request-reply, sequential, with an idempotency key",
+        _build_cases(Load(1), MESH) | _build_cases(Load(1, headers=("Idempotency-Key: {unique}",)), "key"),
     ),
     Workload("fastapi", "Request-reply, FastAPI app", _build_cases(Load(32, app=FASTAPI), "direct", MESH, NGINX)),
     Workload("saturated", "256 concurrent calls, 16 slots", _build_cases(Load(256, slots=16), PIKA, MESH, QUEUED)),

@@ -6,7 +6,8 @@ It runs a closed loop for `--seconds`. With `--count`, it sends that many messag
 import argparse
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Sequence
+import random
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
 
@@ -15,13 +16,14 @@ import uvloop
 from hpack import Encoder
 
 from benchmarks.arrivals import run_arrivals
-from benchmarks.measure import BODY, build_body, run_closed_loop
+from benchmarks.measure import BODY, build_body, repeat_calls, run_closed_loop
 from meshq.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
 END_STREAM, END_HEADERS = 1, 4
 HPACK_STATUS_200 = b"\x88"
 """The HPACK encoding of `:status: 200`, found at the start of a header block."""
+KEY_COUNT = 100
 
 
 class Http1Caller(asyncio.Protocol):
@@ -118,16 +120,10 @@ def encode_request(port: int, path: str, headers: list[str], content_type: str, 
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def repeat_calls(calls: Sequence[Callable[[], Awaitable[None]]], times: int) -> None:
-    remaining = times
-
-    async def caller(call: Callable[[], Awaitable[None]]) -> None:
-        nonlocal remaining
-        while remaining > 0:
-            remaining -= 1
-            await call()
-
-    await asyncio.gather(*map(caller, calls))
+def fill_placeholders(request: bytes) -> bytes:
+    """Replace `{unique}` with a new value, and `{key}` with one of `KEY_COUNT` values."""
+    number = random.getrandbits(128)
+    return request.replace(b"{unique}", b"%032x" % number, 1).replace(b"{key}", b"%d" % (number % KEY_COUNT), 1)
 
 
 async def _connect(port: int, body: bytes, arguments: argparse.Namespace) -> Callable[[], Awaitable[None]]:
@@ -139,12 +135,12 @@ async def _connect(port: int, body: bytes, arguments: argparse.Namespace) -> Cal
     elif arguments.batch:
         request = encode_request(port, arguments.path, [], "application/cloudevents-batch+json", body)
     else:
-        headers = ["Prefer: respond-async"] if arguments.durable else []
+        headers = [*arguments.header, *(["Prefer: respond-async"] if arguments.durable else [])]
         request = encode_request(port, arguments.path, headers, "application/json", body)
     is_durable = arguments.batch or arguments.durable
 
     async def call_once() -> None:
-        status, response = await caller.call(request)
+        status, response = await caller.call(fill_placeholders(request) if arguments.header else request)
         if not (_is_accepted(status, response) if is_durable else status == 200 and response == body):
             raise RuntimeError(f"unexpected response: {status} {response[:300]!r}")
 
@@ -179,6 +175,7 @@ def main() -> None:
     parser.add_argument(
         "--durable", action="store_true", help="expect 202; single messages are sent with Prefer: respond-async"
     )
+    parser.add_argument("--header", action="append", default=[], help="may contain {unique} or {key}")
     parser.add_argument("--http2", action="store_true", help="use HTTP/2 (request-reply calls only)")
     parser.add_argument("--batch", type=int, default=0, help="number of events per request")
     parser.add_argument(

@@ -1,8 +1,12 @@
-"""Celery and Dramatiq with meshq's guarantees: a quorum queue, confirms, late acknowledgements and results in Redis.
+"""The benchmark's job, which returns its body, on three Python task queues. All store results in Redis.
+
+Celery and Dramatiq have a quorum queue, confirms and late acknowledgements. Taskiq has a Redis stream, and acknowledges a
+job once its result is saved.
 
 Usage: `python -m benchmarks.job_frameworks send SECONDS`, `result SECONDS`, `drain COUNT`, `submit LOG COUNT DUE_AT` or
-`work LOG`, with the variables FRAMEWORK, BROKER_URL and REDIS_URL, and HAS_DELAYS for delayed jobs. Each framework has one
-worker process per core, and prefetches about 500 messages, as a meshq sidecar does.
+`work LOG`, with the variables FRAMEWORK, BROKER_URL and REDIS_URL, and HAS_DELAYS for delayed jobs. `submit` and `work` serve
+the backlog suite, whose jobs have no result and do not run on Taskiq. Each framework has one worker process per core.
+Celery and Dramatiq prefetch about 500 messages, as a meshq sidecar does.
 """
 
 import asyncio
@@ -12,16 +16,16 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from importlib import import_module
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
 
 from benchmarks.job_log import RECORD, JobLog
-from benchmarks.measure import BODY, Host, print_result, run_closed_loop
+from benchmarks.measure import BODY, Host, print_result, repeat_calls, run_closed_loop
 
 FRAMEWORK, BROKER_URL, REDIS_URL = (os.environ[name] for name in ("FRAMEWORK", "BROKER_URL", "REDIS_URL"))
 HAS_DELAYS = "HAS_DELAYS" in os.environ
@@ -30,14 +34,17 @@ VALUE = json.loads(BODY)
 CONCURRENCY = 32
 PREFETCH_PER_WORKER = 500 // (os.cpu_count() or 1)
 DRAIN_TIMEOUT_SECONDS = 300.0
+TASKIQ_POLL_SECONDS = 0.001
+"""Taskiq polls for a result, by default every 0.2 s."""
+OMITS_RESULT = "OMITS_RESULT" in os.environ
 
 _starts = JobLog(os.environ.get("START_LOG", os.devnull))
 
 
-def job(value: dict[str, Any] | None) -> bool:
+def job(value: dict[str, Any] | None) -> object:
     if value is not None:
         _starts.append(value["id"])
-    return True
+    return OMITS_RESULT or value
 
 
 if FRAMEWORK == "celery":
@@ -56,6 +63,16 @@ if FRAMEWORK == "celery":
     task = app.task(name="job")(job)
     send = task.delay
     worker = ["celery", "--quiet", "-A", MODULE, "worker", "--without-mingle", "--without-gossip"]
+elif FRAMEWORK == "taskiq":
+    taskiq_redis = import_module("taskiq_redis")
+    broker = taskiq_redis.RedisStreamBroker(REDIS_URL, consumer_id="0")  # the workers start with the oldest job
+    broker.with_result_backend(taskiq_redis.RedisAsyncResultBackend(REDIS_URL))
+
+    @broker.task(task_name="job")
+    async def task(value: dict[str, Any]) -> object:
+        return job(value)
+
+    worker = ["taskiq", "worker", f"{MODULE}:broker", f"--workers={os.cpu_count()}", "--log-level=WARNING"]
 else:
     os.environ["dramatiq_queue_prefetch"] = str(PREFETCH_PER_WORKER)  # noqa: SIM112 - Dramatiq's spelling
     dramatiq, results = import_module("dramatiq"), import_module("dramatiq.results")
@@ -77,27 +94,40 @@ def _send_delayed(value: object, seconds: float) -> None:
         task.send_with_options(args=(value,), delay=round(1000 * seconds))
 
 
-def _run_job(value: object) -> None:
-    """Send a job, and wait for its result."""
-    message = send(value)
+async def _run_job(value: object) -> object:
+    """Send a job, and return its result. Celery and Dramatiq block the event loop, which has nothing else to do."""
+    if FRAMEWORK == "taskiq":
+        sent = await task.kiq(value)
+        return (await sent.wait_result(TASKIQ_POLL_SECONDS, DRAIN_TIMEOUT_SECONDS)).return_value
     if FRAMEWORK == "celery":
-        message.get(timeout=DRAIN_TIMEOUT_SECONDS)
+        return send(value).get(timeout=DRAIN_TIMEOUT_SECONDS)
+    return send(value).get_result(block=True, timeout=round(1000 * DRAIN_TIMEOUT_SECONDS))
+
+
+@asynccontextmanager
+async def _open_sender() -> AsyncIterator[Callable[[], Awaitable[Any]]]:
+    """Yield a function that sends one job, and that `CONCURRENCY` tasks can call at a time."""
+    if FRAMEWORK == "taskiq":
+        await broker.startup()
+        yield lambda: task.kiq(VALUE)
+        await broker.shutdown()
     else:
-        message.get_result(block=True, timeout=round(1000 * DRAIN_TIMEOUT_SECONDS))
+        with ThreadPoolExecutor(CONCURRENCY) as threads:
+            yield lambda: asyncio.wrap_future(threads.submit(send, VALUE))
 
 
 async def send_for(seconds: float) -> None:
-    with ThreadPoolExecutor(CONCURRENCY) as threads:
-
-        async def send_one() -> None:
-            await asyncio.wrap_future(threads.submit(send, VALUE))
-
+    async with _open_sender() as send_one:
         await run_closed_loop([send_one] * CONCURRENCY, seconds)
 
 
+async def _fill(count: int) -> None:
+    async with _open_sender() as send_one:
+        await repeat_calls([send_one] * CONCURRENCY, count)
+
+
 def drain(count: int) -> None:
-    with ThreadPoolExecutor(CONCURRENCY) as threads:
-        list(threads.map(lambda _: send(VALUE) and None, range(count)))
+    asyncio.run(_fill(count))
     with NamedTemporaryFile() as counter, _run_workers(counter.name) as group:
         first_count, started_at, cpu = _wait_for_jobs(Path(counter.name), 1, group)
         print("measuring", flush=True)
@@ -109,7 +139,8 @@ async def await_results(seconds: float) -> None:
     """Send one job at a time. The result counts only this process's CPU time, and not that of the workers."""
 
     async def send_one() -> None:
-        _run_job(VALUE)
+        if await _run_job(VALUE) != VALUE:
+            raise RuntimeError("the result differs from the request")
 
     with _run_workers(os.devnull):
         await send_one()  # waits for the workers to start
@@ -135,9 +166,10 @@ def submit(accepted: JobLog, count: int, due_at: float) -> None:
 def work(start_log: str) -> None:
     """Run the workers until this process is terminated, and print their process group."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    os.environ["OMITS_RESULT"] = "1"
     with _run_workers(start_log) as group:
         if HAS_DELAYS:
-            _run_job(None)  # Celery's workers declare its delay queues when they start
+            asyncio.run(_run_job(None))  # Celery's workers declare its delay queues when they start
         print(group, flush=True)
         signal.pause()
 

@@ -176,13 +176,17 @@ class DrainMeter:
 
     def __init__(self, count: int) -> None:
         self._count = count
+        self.reset()
+
+    def reset(self) -> None:
         self._received = 0
-        self.finished = asyncio.Event()
+        self.started, self.finished = asyncio.Event(), asyncio.Event()
 
     def add(self, messages: int = 1) -> None:
         if not self._received:
             self._started_at, self._cpu = time.perf_counter(), time.process_time()
             print("measuring", flush=True)
+            self.started.set()
         self._received += messages
         if self._received >= self._count and not self.finished.is_set():
             elapsed, cpu = time.perf_counter() - self._started_at, time.process_time() - self._cpu
@@ -205,6 +209,18 @@ def print_result(
         **optional,
     }
     print(json.dumps({**result, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
+
+
+async def repeat_calls(calls: Sequence[Callable[[], Awaitable[None]]], times: int) -> None:
+    remaining = times
+
+    async def caller(call: Callable[[], Awaitable[None]]) -> None:
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
+            await call()
+
+    await asyncio.gather(*map(caller, calls))
 
 
 async def repeat_for(calls: Sequence[Callable[[], Awaitable[None]]], seconds: float) -> list[float]:

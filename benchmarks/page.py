@@ -55,15 +55,18 @@ def describe_servers(bench: BenchEnvironment) -> str:
 
 
 def describe_setup(bench: BenchEnvironment, rounds: int) -> str:
-    moleculer = json.loads((ROOT / "benchmarks/moleculer/package.json").read_text())["dependencies"]["moleculer"]
+    moleculer, bullmq = (
+        json.loads((ROOT / "benchmarks" / name / "package.json").read_text())["dependencies"][name]
+        for name in ("moleculer", "bullmq")
+    )
     lock = (ROOT / "benchmarks/peers.lock").read_text()
-    versions = re.findall(r"^(celery|dramatiq|envoy)\b.*?==(\S+)", lock, re.MULTILINE)
+    versions = re.findall(r"^(celery|dramatiq|envoy|taskiq)(?:-server|\[.*\])?==(\S+)", lock, re.MULTILINE)
     frameworks = ", ".join(f"{name.title()} {version}" for name, version in versions)
     return (
         f"- **Hardware:** one machine with {describe_hardware()}, which runs all processes.\n"
         f"- **meshq:** Python {platform.python_version()}. The baseline and the apps use the same Python.\n"
         f"- **Servers:** {describe_servers(bench)}.\n"
-        f"- **Compared with:** Moleculer {moleculer} on Node.js {_get_version('node')}, "
+        f"- **Compared with:** Moleculer {moleculer} and BullMQ {bullmq} on Node.js {_get_version('node')}, "
         f"nginx {_get_version('nginx')}, {frameworks}.\n"
         f"- **Rounds:** {rounds}. Each measurement lasts {bench.seconds:g} s, and a backlog has up to {bench.count:,} messages.\n"
         f"- **Date:** {time.strftime('%Y-%m-%d')}."
@@ -102,15 +105,22 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
 def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSidecar, setup: str) -> None:
     """Write the page's tables, its plot, the sizing guide and the README's table from a run of all default workloads."""
     summary = report.format_overview(samples)
-    blocks = {"summary": summary, "setup": setup, "idle": str(idle)}
+    blocks = {
+        "summary": summary,
+        "setup": setup,
+        "idle": str(idle),
+        "ratios": report.format_key_ratios(workloads, samples),
+    }
     blocks |= {workload.name: report.format_workload(workload, samples) for workload in workloads}
     # The site's Markdown parser needs a blank line between a comment and a table or list.
     replace_blocks(PAGE, {name: f"\n{content}\n" for name, content in blocks.items()})
     replace_blocks(SIZING_GUIDE, {"sizing": f"\n{report.format_sizing(workloads, samples)}\n"})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
-        f"Measured on {describe_hardware()}, which all processes share, including three RabbitMQ nodes. Each call "
-        f"through meshq passes two sidecars, with TLS. An idle sidecar has {idle.private_mb:.0f} MB of private memory. "
-        "See [Benchmarks](docs/reference/benchmarks.md) for the method."
+        f"Each range covers {max(map(len, samples.values()))} rounds on {describe_hardware()}, which all processes share, "
+        "including three RabbitMQ nodes. Each call through meshq passes two sidecars, with TLS, and no other task queue "
+        "uses TLS. A job returns its 256-byte body, and meshq's worker is a FastAPI app. Taskiq and BullMQ keep their queue "
+        "in one Redis, without replication: see [each system's guarantees](docs/reference/benchmarks.md#jobs-and-events). "
+        f"An idle sidecar has {idle.private_mb:.0f} MB of private memory."
     )
     replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})

@@ -1,20 +1,24 @@
 """Defines workloads and their cases, and measures them in shuffled rounds."""
 
+import argparse
 import random
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, cast
 
-from benchmarks.measure import Sample
+from benchmarks.measure import Sample, python_command
 from meshq.broker.rabbitmq.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from meshq.kube.secrets.certificates import issue_bundled_servers_certificate
+from tests.support import ROOT
 from tests.support.servers import rabbitmq, redis
 from tests.support.servers.processes import ServerUnavailableError, free_port
 from tests.support.servers.rabbitmq import Cluster, LocalNode
@@ -25,6 +29,7 @@ PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "mo
 PEER_TO_PEER = "peer-to-peer"
 CAPTURED = "captured"
 ENVOY = "envoy"
+CELERY, DRAMATIQ, TASKIQ, BULLMQ = "celery", "dramatiq", "taskiq", "bullmq"
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,6 +46,19 @@ class BenchEnvironment:
     """Number of messages in a backlog."""
     certificates: Path
     redis_tls_port: int
+    revision: Path | None = None
+    """The directory in which another revision of meshq is installed. None selects this checkout."""
+
+    @property
+    def revision_variables(self) -> dict[str, str]:
+        """The environment variables with which Python imports meshq from `revision`, and the benchmarks from here."""
+        # Without PYTHONSAFEPATH, the working directory takes precedence.
+        return {"PYTHONPATH": f"{self.revision}:{ROOT}", "PYTHONSAFEPATH": "1"} if self.revision else {}
+
+    def sdk_command(self, module: str, *arguments: str) -> tuple[str, ...]:
+        """Return the command that runs a module with the SDK of `revision`."""
+        variables = (f"{name}={value}" for name, value in self.revision_variables.items())
+        return ("env", *variables, *python_command(module, *arguments))
 
     def get_mesh_settings(self, broker_url: str, registry_url: str) -> dict[str, str]:
         """Return the settings with which a sidecar reaches the same virtual host and database over TLS."""
@@ -50,6 +68,7 @@ class BenchEnvironment:
             "MESHQ_REGISTRY_URL": f"rediss://localhost:{self.redis_tls_port}/{registry_url.rpartition('/')[2]}",
             "MESHQ_TLS_CA": str(self.certificates / "ca.crt"),
             "MESHQ_LOG_LEVEL": "warning",
+            **self.revision_variables,
         }
 
     def move_to_other_node(self, settings: Mapping[str, str]) -> dict[str, str]:
@@ -100,6 +119,8 @@ class Case(NamedTuple):
     label: str
     prepare: Callable[[BenchEnvironment], Measurement]
     """Starts the processes that all rounds share, and returns the function that measures one round."""
+    has_revisions: bool = False
+    """Whether the case runs meshq, and can run a second time with another revision."""
 
 
 @dataclass(frozen=True)
@@ -115,6 +136,11 @@ class Workload:
     @property
     def baseline(self) -> str:
         return next(iter(self.cases))
+
+    def match_revision(self, other: str, case: str) -> str:
+        """Return the name of the case `other` with the revision of `case`, or `other` if it does not run meshq."""
+        _, at, revision = case.partition("@")
+        return name if (name := other + at + revision) in self.cases else other
 
 
 Samples = dict[tuple[str, str], list[Sample]]
@@ -145,6 +171,42 @@ def select_cases(workloads: Sequence[Workload], names: Sequence[str]) -> list[Wo
     ]
 
 
+def add_revision(workloads: Sequence[Workload], revision: Path | None) -> list[Workload]:
+    """Return the workloads with a copy of each meshq case, named `case@revision`, that runs the installed `revision`."""
+    if revision is None:
+        return list(workloads)
+    # The cases cache their processes by environment, so each revision has its own.
+    switch = cache(partial(replace, revision=revision.resolve()))
+
+    def copy_case(case: Case) -> Case:
+        return Case(f"{case.label}, at {revision.name}", lambda bench: case.prepare(switch(bench)))
+
+    def copy_cases(workload: Workload) -> Iterator[tuple[str, Case]]:
+        for name, case in workload.cases.items():
+            yield name, case
+            if case.has_revisions:
+                yield f"{name}@{revision.name}", copy_case(case)
+
+    return [replace(workload, cases=dict(copy_cases(workload))) for workload in workloads]
+
+
+def add_round_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seed", type=int, default=7, help="seed of the shuffled order")
+    parser.add_argument(
+        "--against",
+        type=_parse_revision,
+        metavar="DIRECTORY",
+        help="also run the meshq cases with the revision that is installed there; `make bench AGAINST=REVISION` sets it",
+    )
+
+
+def _parse_revision(text: str) -> Path:
+    if not Path(text, "meshq_sidecar").is_dir():
+        raise argparse.ArgumentTypeError(f"meshq is not installed in {text}: use `make bench AGAINST=REVISION`")
+    return Path(text)
+
+
 def run_rounds(bench: BenchEnvironment, workloads: Sequence[Workload], rounds: int, seed: int) -> Samples:
     """Prepare each case, and then measure it once per round.
 
@@ -158,10 +220,11 @@ def run_rounds(bench: BenchEnvironment, workloads: Sequence[Workload], rounds: i
     for number in range(1, rounds + 1):
         for workload, cases in rng.sample(measurements, len(measurements)):
             for case, measure in rng.sample(list(cases.items()), len(cases) if number <= workload.max_rounds else 0):
-                sample = measure()
+                started_at, sample = time.perf_counter(), measure()
                 samples.setdefault((workload.name, case), []).append(sample)
                 print(
-                    f"round {number}/{rounds}  {workload.name}/{case}: {sample.rate:,.0f}/s",
+                    f"round {number}/{rounds}  {workload.name}/{case}: {sample.rate:,.0f}/s "
+                    f"({time.perf_counter() - started_at:.1f} s)",
                     file=sys.stderr,
                     flush=True,
                 )

@@ -1,7 +1,7 @@
 """Benchmark apps that use the SDK over the link: a server and a client.
 
-- `serve`: echoes calls and discards events until it is terminated. With `--count`, it prints its result after that many
-  events, measured from the first to the last.
+- `serve`: echoes calls and jobs, and discards events, until it is terminated. With `--count`, it prints its result after
+  that many jobs or events, measured from the first to the last.
 - `call`: a closed loop of request-reply calls.
 - `send`: sends one job at a time, and awaits its result.
 
@@ -15,6 +15,7 @@ from typing import Any
 
 import uvloop
 
+from benchmarks.fastapi_app import JOB_PATH, add_job
 from benchmarks.measure import BODY, DrainMeter, run_closed_loop
 from meshq import Mesh, Service
 
@@ -31,6 +32,7 @@ def build_app(url: str, name: str, meter: DrainMeter | None) -> Service:
     async def echo(body: dict[str, Any]) -> dict[str, Any]:
         return body
 
+    add_job(service, meter)
     if meter is not None:
 
         @service.on(EVENT, name="bench")
@@ -66,10 +68,11 @@ async def send(url: str, name: str, seconds: float) -> None:
     async with Mesh(url) as mesh:
 
         async def send_once() -> None:
-            job = await mesh.send(f"{name}@1", OPERATION, VALUE, returns=dict)
+            job = await mesh.send(f"{name}@1", f"POST {JOB_PATH}", VALUE, returns=dict)
             if await job.result() != VALUE:
                 raise RuntimeError("the result differs from the request")
 
+        await send_once()  # waits for the worker to start
         await run_closed_loop([send_once], seconds)
 
 

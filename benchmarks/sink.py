@@ -1,6 +1,7 @@
 """A no-op app that returns an empty 200 response to every request.
 
-It prints its result after the given number of messages, measured from the first to the last.
+Usage: `python -m benchmarks.sink PORT COUNT [ROUNDS]`. In each round, it prints its result after COUNT messages, measured
+from the first to the last.
 """
 
 import asyncio
@@ -32,15 +33,19 @@ class Sink(asyncio.Protocol):
         self._meter.add()
 
 
-async def serve(port: int, count: int) -> None:
+async def serve(port: int, count: int, rounds: int = 1) -> None:
     meter = DrainMeter(count)
     await asyncio.get_running_loop().create_server(lambda: Sink(meter), "127.0.0.1", port)
     print("ready", flush=True)
-    async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
-        await meter.finished.wait()
+    for number in range(rounds):
+        if number:
+            meter.reset()
+        await meter.started.wait()
+        async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+            await meter.finished.wait()
     # Keep running while the sidecar settles the last messages. The parent process terminates this app.
     await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    uvloop.run(serve(int(sys.argv[1]), int(sys.argv[2])))
+    uvloop.run(serve(*map(int, sys.argv[1:])))

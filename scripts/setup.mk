@@ -142,8 +142,8 @@ need-python:
 # hashes of the lock file, and then meshq itself.
 install = $(uv) pip install --python $(1) --require-hashes --constraint requirements.lock --group $(2) --extra $(3) -r pyproject.toml && \
 	$(bin)/uv pip install --quiet --python $(1) --no-deps --no-build-isolation --editable .
-# Installs the lock file $< into the directory $@, apart from the packages of .venv.
-install-apart = rm -rf $@ && $(uv) pip install --python .venv --require-hashes --no-deps --target $@ -r $< || { rm -rf $@; exit 1; }
+# Installs the lock file $< into the directory $@, apart from the packages of .venv, or of the environment $(1).
+install-apart = rm -rf $@ && $(uv) pip install --python $(or $(1),.venv) --require-hashes --no-deps --target $@ -r $< || { rm -rf $@; exit 1; }
 
 $(demo-packages) $(test-packages) $(check-packages) $(all-packages): .venv/.installed-%: .venv/.locked pyproject.toml
 	@echo "make: installing meshq and the dependency group '$*' into .venv"
@@ -170,6 +170,15 @@ build/upgrade/%/.installed: .venv/.locked
 	@$(uv) pip install --quiet --python $(@D) --require-hashes -r $(@D)/source/sidecar/meshq.lock -r $(@D)/source/sidecar/build.lock
 	@$(uv) pip install --quiet --python $(@D) --no-deps --no-build-isolation $(@D)/source
 	@rm -rf $(@D)/source && touch $@
+
+# A commit of meshq for `make bench AGAINST=...`, with the dependencies that it locked, for the benchmarks' Python.
+build/revisions/%/.installed: build/bench/.installed
+	@echo "make: installing commit $* into $(@D)"
+	@rm -rf $(@D) && mkdir -p $(@D) && git archive --prefix=source/ $* | tar -x -C $(@D)
+	@$(install-revision) --require-hashes -r $(@D)/source/sidecar/meshq.lock
+	@$(install-revision) --no-build-isolation $(@D)/source
+	@rm -rf $(@D)/source && touch $@
+install-revision = $(uv) pip install --quiet --python build/bench --target $(@D) --no-deps --compile-bytecode
 
 # For `make test-lowest`: meshq's dependencies at their lower bounds, and the newest test tools that accept those.
 # The override is for the Kubernetes client, which only the tests use, and which asks for a later pydantic than meshq.
@@ -204,13 +213,13 @@ build/tools/oasdiff: scripts/setup.mk
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.46.0 && touch $@ || \
 		echo "make: could not build oasdiff (needs Go 1.27); continuing without its tests"
 
-build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
-	@command -v npm >/dev/null || { $(call debian-package,npm,the comparison with Moleculer needs Node.js and npm); }
+build/bullmq/node_modules build/moleculer/node_modules: build/%/node_modules: benchmarks/%/package-lock.json
+	@command -v npm >/dev/null || { $(call debian-package,npm,the comparisons with BullMQ and Moleculer need Node.js and npm); }
 	@mkdir -p $(@D) && cp $(<D)/package*.json $(@D)
 	@npm ci --silent --ignore-scripts --prefix $(@D) && touch $@
 
-build/peers: benchmarks/peers.lock .venv/.locked
-	@$(install-apart)
+build/peers: benchmarks/peers.lock build/bench/.installed
+	@$(call install-apart,build/bench)
 
 # The apps that `make migration` runs, and their dependencies.
 shop := tests/third_party/migration/shop
