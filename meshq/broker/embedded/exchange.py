@@ -261,12 +261,14 @@ class _Exchange:
         self.bindings: dict[Binding, None] = {}
         self._exact_bindings: dict[str, list[Binding]] = {}
         self._pattern_bindings: list[tuple[re.Pattern[str], Binding]] = []
+        self._uncompiled_bindings: list[Binding] = []
+        """Patterns are compiled for the first message, because the delay exchanges have hundreds and often get none."""
 
     def add(self, binding: Binding) -> None:
         self.bindings[binding] = None
         has_wildcard = any(word in _WILDCARD_PATTERNS for word in binding.key.split("."))
         if self.spec.kind == "topic" and has_wildcard:
-            self._pattern_bindings.append((compile_topic_pattern(binding.key), binding))
+            self._uncompiled_bindings.append(binding)
         else:
             self._exact_bindings.setdefault("" if self.spec.kind == "fanout" else binding.key, []).append(binding)
 
@@ -275,12 +277,15 @@ class _Exchange:
         self.bindings = {}
         self._exact_bindings = {}
         self._pattern_bindings = []
+        self._uncompiled_bindings = []
         for binding in remaining_bindings:
             self.add(binding)
 
     def find_bindings(self, key: str) -> list[Binding]:
         if self.spec.kind == "fanout":
             return self._exact_bindings.get("", [])
+        self._pattern_bindings += [(compile_topic_pattern(each.key), each) for each in self._uncompiled_bindings]
+        self._uncompiled_bindings.clear()
         terminated_key = f"{key}." if key else ""
         matches = [binding for pattern, binding in self._pattern_bindings if pattern.fullmatch(terminated_key)]
         return self._exact_bindings.get(key, []) + matches
