@@ -8,8 +8,8 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -24,6 +24,7 @@ from meshq.kube.api.errors import KubernetesApiError
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.lock import StorageUnavailableError
+from meshq.runtime.startup import discard_annotations, skip_unused_client_modules
 from meshq.runtime.tasks import create_shutdown_event
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
@@ -123,20 +124,6 @@ def _bypass_own_dns_port(dns_port: int) -> None:
         override_getaddrinfo(upstream_servers)
 
 
-@contextmanager
-def _without_opentelemetry() -> Iterator[None]:
-    """Hide OpenTelemetry from redis-py, which would load its metrics SDK.
-
-    meshq never uses that SDK, and it costs 2 MB of memory and a tenth of the startup time.
-    """
-    loaded_module = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
-    try:
-        yield
-    finally:
-        if not loaded_module:
-            del sys.modules["opentelemetry"]
-
-
 def _freeze_and_tune_gc() -> None:
     """Exclude startup objects from garbage collection, and collect less often.
 
@@ -179,18 +166,21 @@ def _create_with_backends(settings: Settings, create_component: ComponentFactory
     tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
     get_broker_password = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
     get_registry_password = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
-    broker = backends.create_broker(
-        url=settings.broker_url,
-        name=f"meshq {settings.service} {settings.instance}",
-        service=settings.service,
-        clock=clock,
-        tls_files=tls_files,
-        get_password=get_broker_password,
-    )
-    with _without_opentelemetry():
+    discard_annotations()
+    with skip_unused_client_modules():
         registry, store = backends.create_registry_and_store(
             settings.registry_url, settings.mesh, clock, tls_files, get_registry_password
         )
+        discard_annotations()
+        broker = backends.create_broker(
+            url=settings.broker_url,
+            name=f"meshq {settings.service} {settings.instance}",
+            service=settings.service,
+            clock=clock,
+            tls_files=tls_files,
+            get_password=get_broker_password,
+        )
+    discard_annotations()
     return create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
 
 

@@ -61,6 +61,7 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
         "meshq.scaling.app.load_server_files": mock.server_files,
         "meshq.runtime.logs.configure_logging": mock.logs,
         "meshq_sidecar.runner._freeze_and_tune_gc": mock.tune,
+        "meshq_sidecar.runner.discard_annotations": mock.tune,
         "meshq_sidecar.runner._trim_heap_periodically": mock.tune,
     }.items():
         monkeypatch.setattr(target, replacement)
