@@ -29,7 +29,10 @@ from meshq.settings.control import DEFAULT_BACKLOG_BYTES, ControlSettings
 from meshq.settings.servers import tls_files
 
 if TYPE_CHECKING:
+    from starlette.types import Receive, Scope, Send
+
     from meshq.broker.rabbitmq.management import ManagementQueueStats
+    from meshq.control.api.application import ControlApplication
     from meshq.control.api.context import RestartApp
 
 logger = logging.getLogger(__name__)
@@ -172,30 +175,34 @@ class ControlServer:
         backlog_limit_bytes: int = DEFAULT_BACKLOG_BYTES,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
-        from meshq.control.api.application import ControlApplication
         from meshq.http.asgi import AsgiServer, Limits
 
         self._mesh = mesh
         self._runs_schedules = runs_schedules
         self._records_history = records_history
         self._backlog_limit_bytes = backlog_limit_bytes
-        self._api = ControlApplication(
-            mesh=mesh,
-            access=access or ApiAccessRules(DOMAIN),
-            tokens=tokens,
-            get_extra_status=lambda: {"meshq": __version__, **get_extra_status()},
-            overview_interval=overview_interval,
-            restart_app=restart_app,
-        )
+        self._access = access or ApiAccessRules(DOMAIN)
+        self._tokens = tokens
+        self._get_extra_status = get_extra_status
+        self._overview_interval = overview_interval
+        self._restart_app = restart_app
+        self._api: ControlApplication | None = None
         self._server = AsgiServer(Limits(max_stream_body=MAX_CALL_BODY_BYTES, max_connections=MAX_CONNECTIONS))
 
-    async def start(self, port: int, host: str = DEFAULT_HOST) -> int:
-        """Start listening, connect to the mesh, and return the bound port. Port 0 selects a free port.
+    async def start(self, port: int, host: str = DEFAULT_HOST, *, defers_api: bool = False) -> int:
+        """Start listening, connect to the mesh, and return the bound port.
+
+        Args:
+            port: The port to listen on; 0 selects a free port.
+            host: The address to listen on.
+            defers_api: Whether the caller calls `load_api` later. An earlier request loads the API itself.
 
         Raises:
             OSError: The port is in use.
         """
-        port = await self._server.listen(host, port, self._api)
+        if not defers_api:
+            self._build_api()
+        port = await self._server.listen(host, port, self._handle_request)
         self._mesh.set_tracer(backends.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open(replies_to_lookups=True)
         self._mesh.registry_cache.start_polling()
@@ -205,15 +212,40 @@ class ControlServer:
             self._mesh.start_scheduler()
         self._mesh.start_sweeping()
         self._mesh.start_maintaining_jobs()
-        if self._records_history:
-            self._api.overview.start()
+        if not defers_api:
+            self.load_api()
         return port
 
+    def load_api(self) -> None:
+        """Build the API's routes, which blocks the event loop for a third of a second, and start the history."""
+        api = self._build_api()
+        if self._records_history:
+            api.overview.start()
+
+    def _build_api(self) -> ControlApplication:
+        if self._api is None:
+            from meshq.control.api.application import ControlApplication
+
+            self._api = ControlApplication(
+                mesh=self._mesh,
+                access=self._access,
+                tokens=self._tokens,
+                get_extra_status=lambda: {"meshq": __version__, **self._get_extra_status()},
+                overview_interval=self._overview_interval,
+                restart_app=self._restart_app,
+            )
+        return self._api
+
+    async def _handle_request(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._build_api()(scope, receive, send)
+
     async def close(self) -> None:
-        self._api.overview.end_streams()
+        if self._api is not None:
+            self._api.overview.end_streams()
         await self._mesh.stop_dead_letter_operations()  # first, so that their clients get the results
         await self._server.close(SHUTDOWN_TIMEOUT_SECONDS)
-        await self._api.overview.close()
+        if self._api is not None:
+            await self._api.overview.close()
         await self._mesh.close()
 
 

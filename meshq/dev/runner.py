@@ -32,6 +32,7 @@ from meshq.interfaces import RegistryUnavailableError
 from meshq.registry.redis.client.url import parse_redis_url
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.lock import StorageUnavailableError
+from meshq.runtime.startup import pause_gc
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampling.sampler import Sampler
@@ -167,9 +168,11 @@ class Runner:
         stack.push_async_callback(self._tasks.close)
         if self._reload:
             self._start_reloader()
-        self._start_apps()
+        await self._start_apps()
         if self._plan.autoscaled_apps:
             self._start_scaling(backends, stack)
+        with pause_gc():
+            self._control_server.load_api()  # while the apps load their own code
         self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
     def _handle_stop_signals(self, stack: AsyncExitStack) -> None:
@@ -183,16 +186,16 @@ class Runner:
 
     async def _start_control_api(self, backends: Backends, state_dir: StateDirectory, stack: AsyncExitStack) -> str:
         """Start the control API, and return its URL."""
-        control_server = ControlServer(
+        self._control_server = ControlServer(
             backends.mesh,
             self._as_json,
             tokens=self._build_tokens(state_dir),
             overview_interval=backends.stats_interval,
             restart_app=self._restart_app,
         )
-        stack.push_async_callback(control_server.close)
+        stack.push_async_callback(self._control_server.close)
         try:
-            port = await control_server.start(self._plan.control_port)
+            port = await self._control_server.start(self._plan.control_port, defers_api=True)
         except OSError as error:
             location = f"control API port {self._plan.control_port}"
             raise InvalidSettingsError([SettingError(location, str(error.strerror))]) from error
@@ -224,11 +227,15 @@ class Runner:
         reloader = Reloader(self._plan, self._mesh_file_path, self._replicas, self._output, self._clock)
         self._tasks.start(reloader.run(self._stop_requested), "watch the apps' files")
 
-    def _start_apps(self) -> None:
+    async def _start_apps(self) -> None:
+        """Start the apps, and return once their processes exist, so that the reaper knows them."""
         for replica in self._starting_replicas:
             if replica.spec.starts_only_to_subscribe:
                 self._output.write_mesh_line(replica.label, "starting once so that it can subscribe")
             replica.start_app()
+        for replica in self._starting_replicas:
+            if replica.spec.app.command:
+                await wait_for_event(replica.process.started_event, POLL_INTERVAL_SECONDS)  # the start can fail
 
     async def _start_gateway(self, backends: Backends, stack: AsyncExitStack) -> None:
         planned_gateway = self._plan.gateway

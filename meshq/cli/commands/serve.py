@@ -24,6 +24,7 @@ from meshq.core.parsing.units import parse_duration_ms
 from meshq.kube.api.errors import KubernetesApiError
 from meshq.kube.controller import HEALTH_PORT
 from meshq.runtime.extras import describe_missing_package, require_cli_extra
+from meshq.runtime.startup import pause_gc, skip_unused_client_modules
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 
 if TYPE_CHECKING:
@@ -83,13 +84,15 @@ def dev(
         return
     run_seconds = None if duration is None else parse_duration_ms(duration) / 1000
     ready_timeout = parse_duration_ms(ready_within) / 1000
-    plan = _load_plan(file, broker, registry, control_port)
     if check:
-        _print_plan(plan, file)
+        _print_plan(_load_plan(file, broker, registry, control_port), file)
         return
-    import uvloop
+    with pause_gc():
+        plan = _load_plan(file, broker, registry, control_port)
+        with skip_unused_client_modules():
+            import uvloop
 
-    from meshq.dev.runner import Runner
+            from meshq.dev.runner import Runner
 
     with exit_on_invalid_settings():
         exit_code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout, reload).run())

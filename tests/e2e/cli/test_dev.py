@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import sys
 import threading
@@ -323,3 +324,13 @@ def test_gateway_named_in_the_mesh_file_routes_to_an_app(tmp_path: Path) -> None
         dev.wait_for("the app is ready")
         assert http_request(f"http://127.0.0.1:{first + 50}", "GET", "/x").body["caller"] == "gateway"
         assert dev.stop() == 0
+
+
+def test_app_can_use_the_control_api_as_soon_as_it_starts(tmp_path: Path) -> None:
+    first = free_port_block()
+    control_port = first + 50
+    code = f"import urllib.request as r; print('status', r.urlopen('http://127.0.0.1:{control_port}/v1/status').status)"
+    command = shlex.join([sys.executable, "-c", code])
+    write_mesh(tmp_path, echo_app("early", first, command=command, port=0, restart="never"))
+    with running_dev(tmp_path, "--control-port", str(control_port)) as dev:
+        dev.wait_for("^early +│ status 200")
