@@ -84,24 +84,37 @@ class _RetryRecord(Struct, frozen=True, kw_only=True, array_like=True):
         )
 
 
+class _Lease(Struct, frozen=True, eq=False, kw_only=True):
+    """The retry record of a running attempt."""
+
+    name: str
+    record: _RetryRecord
+    """The running attempt itself."""
+    is_repeated: bool
+    """Whether a crash of this instance counts against the message."""
+
+
 class OrderedRetries:
     """The layers `resume` and `record_attempt` of one queue."""
 
     def __init__(self, context: InboundContext) -> None:
         self._context = context
+        self._writer = context.retry_records
         self._local_records: dict[str, _RetryRecord] = {}
         """This instance's latest retry records, for messages that come back to it while Redis lacks them."""
+        self._leases: dict[_Lease, None] = {}
+        self._is_renewing = False
 
     async def resume(self, inner: Serve, message: Message) -> Attempt:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
+        name = _get_name(message)
         if message.backoff_seconds and not await wait_for_backoff(self._context, message, message.backoff_seconds):
             # It is dropped here, because it would not reach `drop_purged` while it waits for Redis.
             self._context.metrics.count("purged")
-            if self._may_have_retry_record(message):
-                self._forget(message)
+            if self._may_have_retry_record(message, name):
+                self._forget(message, name)
             return Attempt(message.request, DropRequest())
-        is_from_other_major = message.request.durable_options.hops > 0 and not message.handle.was_active
-        if message.handle.may_have_retry_record or is_from_other_major:
+        if message.handle.may_have_retry_record or (_has_moved(message) and not message.handle.was_active):
             # A job's record shows whether its holder may still run it. An event relies on a current retry record.
             if message.request.event and self._context.outages.is_ongoing:
                 return _wait_for_store(message)
@@ -114,7 +127,7 @@ class OrderedRetries:
                 self._context.outages.on_failure(error)
                 return _wait_for_store(message)
             if next_attempt is None:
-                self._forget(message)
+                self._forget(message, name)
                 return Attempt(message.request, DropRequest())
             message = next_attempt
             if message.request.event and self._context.outages.is_ongoing:  # it began during the wait
@@ -136,12 +149,12 @@ class OrderedRetries:
             attempt.decision = await self._record_retry(message, attempt.decision)
         elif isinstance(attempt.decision, Completion) and _awaits_redelivery(message):
             record = replace(_RetryRecord.from_request(message.request), has_succeeded=True)
-            self._save(_get_name(message), record, delay_seconds=0)
-        elif self._may_have_retry_record(message) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
-            forgetting = self._forget(message)
+            self._save(name, record, delay_seconds=0)
+        elif self._may_have_retry_record(message, name) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
+            self._forget(message, name)
             # The record must go before the acknowledgement, or an identical message could inherit its ID.
-            if _get_generated_id(message.request) and not await asyncio.shield(forgetting):
-                await self._context.retry_records.wait_until_written()
+            if _get_generated_id(message.request) and not await self._writer.try_write(name):
+                await self._writer.wait_until_written()
         return attempt
 
     async def _record_retry(self, message: Message, retry: RetryAfterDelay) -> RetryAfterDelay:
@@ -150,11 +163,13 @@ class OrderedRetries:
         If the write fails, wait for it for at most one lease. The message stays active, and so cannot be handed over.
         """
         started_at = self._context.clock.monotonic()
-        if await self._save(_get_name(message), _RetryRecord.from_request(retry.request), retry.delay_seconds):
+        name = _get_name(message)
+        self._save(name, _RetryRecord.from_request(retry.request), retry.delay_seconds)
+        if await self._writer.try_write(name):
             return retry
         # The next consumer may not notice a brief outage, and would then repeat the attempt without a backoff.
         timeout_seconds = min(retry.delay_seconds, EVENT_LEASE_SECONDS)
-        await run_with_timeout(self._context.retry_records.wait_until_written(), timeout_seconds)
+        await run_with_timeout(self._writer.wait_until_written(), timeout_seconds)
         waited_seconds = int(self._context.clock.monotonic() - started_at)
         return retry._replace(delay_seconds=max(0, retry.delay_seconds - waited_seconds))
 
@@ -181,31 +196,45 @@ class OrderedRetries:
         """Hold the lease during an attempt. A repeated attempt is counted beforehand, in case it crashes this instance."""
         if message.source.holds_jobs and message.reply_to:  # a job's record does this more precisely
             return await inner(message)
-        name = _get_name(message)
-        current = _RetryRecord.from_request(message.request)
-        after_crash = replace(current, attempt=current.attempt + 1) if _is_repeated(message) else current
-        self._save(name, after_crash, delay_seconds=EVENT_LEASE_SECONDS)
-        renewal = self._context.tasks.start(
-            self._renew_lease(name, current, after_crash), "renew an ordered event's lease"
-        )
+        record = _RetryRecord.from_request(message.request)
+        lease = _Lease(name=_get_name(message), record=record, is_repeated=_is_repeated(message))
+        self._save_lease(lease, may_exist=self._may_have_retry_record(message, lease.name) or _has_moved(message))
+        self._leases[lease] = None
+        if not self._is_renewing:
+            self._is_renewing = True
+            self._context.tasks.start(self._renew_leases(), "renew the leases of ordered events")
         try:
             return await inner(message)
         except asyncio.CancelledError:
             if self._context.admission.is_draining:  # the sidecar is stopping, which does not use an attempt
-                self._save(name, current, delay_seconds=0)
+                self._save(lease.name, record, delay_seconds=0)
             raise
         finally:
-            renewal.cancel()
+            del self._leases[lease]
 
-    async def _renew_lease(self, name: str, current: _RetryRecord, after_crash: _RetryRecord) -> None:
-        while not await wait_for_event(self._context.admission.draining_event, EVENT_LEASE_SECONDS / 3):
-            self._save(name, after_crash, delay_seconds=EVENT_LEASE_SECONDS)
-        while True:  # a drain can end with SIGKILL, which is an interruption and not a crash
-            self._save(name, current, delay_seconds=EVENT_LEASE_SECONDS)
-            await asyncio.sleep(EVENT_LEASE_SECONDS / 3)
+    async def _renew_leases(self) -> None:
+        """Renew all leases together: periodically, and as soon as a drain begins."""
+        draining_event = self._context.admission.draining_event
+        try:
+            while self._leases:
+                if draining_event.is_set():
+                    await asyncio.sleep(EVENT_LEASE_SECONDS / 3)
+                else:
+                    await wait_for_event(draining_event, EVENT_LEASE_SECONDS / 3)
+                for lease in self._leases:
+                    self._save_lease(lease)
+        finally:
+            self._is_renewing = False
 
-    def _may_have_retry_record(self, message: Message) -> bool:
-        return _is_repeated(message) or _get_name(message) in self._local_records
+    def _save_lease(self, lease: _Lease, *, may_exist: bool = True) -> None:
+        record = lease.record
+        # A drain can end with SIGKILL, which is an interruption and not a crash.
+        if lease.is_repeated and not self._context.admission.draining_event.is_set():
+            record = replace(record, attempt=record.attempt + 1)
+        self._save(lease.name, record, EVENT_LEASE_SECONDS, may_exist=may_exist)
+
+    def _may_have_retry_record(self, message: Message, name: str) -> bool:
+        return _is_repeated(message) or name in self._local_records
 
     async def _load(self, message: Message) -> _RetryRecord | None:
         name = _get_name(message)
@@ -219,23 +248,21 @@ class OrderedRetries:
         latest = max(record, self._local_records.get(name, record), key=lambda each: each.due_ms)
         return replace(latest, generated_id=record.generated_id)
 
-    def _save(self, name: str, record: _RetryRecord, delay_seconds: int) -> asyncio.Task[bool]:
+    def _save(self, name: str, record: _RetryRecord, delay_seconds: int, *, may_exist: bool = True) -> None:
         record = replace(record, due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000)
         # Another instance may finish the message, after which this copy would apply to an identical one.
         self._local_records[name] = replace(record, generated_id="")
         if len(self._local_records) > MAX_LOCAL_RETRY_RECORDS:
             del self._local_records[next(iter(self._local_records))]
-        return self._write(name, encode_record(record), ttl_seconds=delay_seconds + RETENTION_SECONDS)
+        ttl_seconds = delay_seconds + RETENTION_SECONDS
+        write = RetryRecordWrite(name=name, content=encode_record(record), ttl_seconds=ttl_seconds)
+        self._writer.enqueue(write, may_exist=may_exist)
 
-    def _forget(self, message: Message) -> asyncio.Task[bool]:
-        name = _get_name(message)
+    def _forget(self, message: Message, name: str) -> None:
         self._local_records.pop(name, None)
-        # Empty it at once, because an external client's next message may be identical, and would inherit it.
-        return self._write(name, content=b"", ttl_seconds=1)
-
-    def _write(self, name: str, content: bytes, ttl_seconds: float) -> asyncio.Task[bool]:
-        record = RetryRecordWrite(name=name, content=content, ttl_seconds=ttl_seconds)
-        return self._context.tasks.start(self._context.retry_records.write(record), "store a retry record")
+        if _is_repeated(message) or not self._writer.try_withdraw(name):
+            # Empty it at once, because an external client's next message may be identical, and would inherit it.
+            self._writer.enqueue(RetryRecordWrite(name=name, content=b"", ttl_seconds=1))
 
 
 def _wait_for_store(message: Message) -> Attempt:
@@ -255,6 +282,11 @@ def _get_generated_id(request: Request) -> str:
 
 def _is_repeated(message: Message) -> bool:
     return message.request.attempt > 1 or message.handle.delivery.redelivered
+
+
+def _has_moved(message: Message) -> bool:
+    """Return whether the message may come from the queue of another major version."""
+    return message.request.durable_options.hops > 0
 
 
 def _get_name(message: Message) -> str:

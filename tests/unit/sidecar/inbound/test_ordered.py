@@ -11,12 +11,14 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
+from meshq_sidecar.inbound.ordering.retries import EVENT_LEASE_SECONDS
 from tests.support.harness import AppRequest, Harness, Pod
 
 KEYS = {"a": "a", "b": "b6", "c": "b14"}
 """The first letter of a test message's name selects its ordering key. All these keys are in one partition."""
 (PARTITION,) = {topology.get_partition(key) for key in KEYS.values()}
 QUEUE = f"meshq.orders.v1.key.{PARTITION}"
+PAID = '[{"name": "paid", "event": "paid@1", "path": "/paid", "mode": "ordered"}]'
 
 
 async def start_orders(harness: Harness, **settings: str) -> Pod:
@@ -457,11 +459,10 @@ async def test_deferrals_persist_when_another_instance_takes_over_the_partition(
 
 
 async def test_event_waits_while_its_partition_is_handed_to_another_major_version(harness: Harness) -> None:
-    subscription = '[{"name": "paid", "event": "paid@1", "path": "/paid", "mode": "ordered"}]'
-    old, checkout = await start(harness, MESHQ_SUBSCRIBE=subscription)
+    old, checkout = await start(harness, MESHQ_SUBSCRIBE=PAID)
     await checkout.publish("paid@1", body=b"first", headers={"Meshq-Key": "a"})
     first = await old.app.next_request()
-    new = await harness.start("orders", "2.0.0", MESHQ_SUBSCRIBE=subscription)
+    new = await harness.start("orders", "2.0.0", MESHQ_SUBSCRIBE=PAID)
     await harness.set_route("orders", current=2)
 
     await checkout.publish("paid@1", body=b"second", headers={"Meshq-Key": "a"})
@@ -474,13 +475,12 @@ async def test_event_waits_while_its_partition_is_handed_to_another_major_versio
 
 
 async def test_event_is_not_handed_over_before_redis_has_its_retry(harness: Harness) -> None:
-    subscription = '[{"name": "paid", "event": "paid@1", "path": "/paid", "mode": "ordered"}]'
-    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="3:20s")
+    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=PAID, MESHQ_RETRY="3:20s")
     with harness.faults.outage("store", holder):
         await checkout.publish("paid@1", headers={"Meshq-Key": "a"})
         first = await holder.app.next_request()
         first.respond(500)
-        successor = await start_orders(harness, MESHQ_SUBSCRIBE=subscription)
+        successor = await start_orders(harness, MESHQ_SUBSCRIBE=PAID)
         await pause(holder)
         await asyncio.sleep(2)
 
@@ -488,3 +488,63 @@ async def test_event_is_not_handed_over_before_redis_has_its_retry(harness: Harn
 
     assert second.attempt == 2
     assert second.received_at - first.received_at >= 20
+
+
+# --- the leases of events ---------------------------------------------------------------------------------------------
+
+
+async def publish(checkout: Pod, *names: str) -> None:
+    for name in names:
+        await checkout.publish("paid@1", body=name.encode(), headers={"Meshq-Key": KEYS[name[0]]})
+
+
+@pytest.mark.parametrize("pause_seconds", [0, 2, 60])
+async def test_running_events_block_their_keys_after_their_instance_has_lost_the_broker(
+    harness: Harness, pause_seconds: int
+) -> None:
+    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=PAID, MESHQ_APP_TIMEOUT="5m")
+    await publish(checkout, "c1")
+    (await holder.app.next_request()).respond()
+    await asyncio.sleep(pause_seconds)
+    await publish(checkout, "a1", "b1", "a2", "b2")
+    running = [await holder.app.next_request() for _ in range(2)]
+    successor = await start_orders(harness, MESHQ_SUBSCRIBE=PAID)
+    successor.app.respond_with(200)
+
+    with harness.faults.outage("broker", holder):
+        await asyncio.sleep(5 * EVENT_LEASE_SECONDS)
+        assert successor.app.requests == []
+        for request in running:
+            request.respond()
+        await asyncio.sleep(2 * EVENT_LEASE_SECONDS)
+
+    assert sorted(request.body for request in successor.app.requests) == [b"a2", b"b2"]
+
+
+async def test_events_that_end_within_a_round_trip_to_redis_write_no_lease(harness: Harness) -> None:
+    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=PAID)
+    holder.app.respond_with(200)
+
+    with harness.faults.latency("redis", 0.4, holder):
+        await publish(checkout, *[f"a{number}" for number in range(20)])
+        await asyncio.sleep(5)
+
+    assert len(holder.app.requests) == 20
+    assert holder.store.calls.count("put_value") <= 2, "only the first event finds the writer idle"
+    assert [key for key in harness.redis.keyspace.values if b"attempts:meshq.orders.on." in key] == []
+
+
+async def test_slow_event_among_fast_ones_blocks_its_key(harness: Harness) -> None:
+    holder, checkout = await start(harness, MESHQ_SUBSCRIBE=PAID, MESHQ_APP_TIMEOUT="5m")
+    holder.app.handler = lambda request: None if request.body == b"b1" else request.respond()
+    successor = await start_orders(harness, MESHQ_SUBSCRIBE=PAID)
+    await pause(successor)
+    with harness.faults.latency("redis", 0.4, holder):
+        await publish(checkout, "a1", "a2", "b1", "a3", "b2")
+        await asyncio.sleep(1)
+    await resume(successor)
+
+    with harness.faults.outage("broker", holder):
+        await asyncio.sleep(3 * EVENT_LEASE_SECONDS)
+
+        assert successor.app.requests == []
