@@ -34,7 +34,7 @@ All expiry times are based on the Redis server's clock.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -69,7 +69,7 @@ from meshq.core.jobs.updates import JobReply, JobUpdate
 from meshq.core.jobs.values import MAX_TIMER_SECONDS, MAX_VALUES_BYTES, ValuesCommand, ValuesReply, ValuesStatus
 from meshq.interfaces import KeyLookup, KeyState, StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
-from meshq.registry.redis.client.connection import RedisCommand, RedisEndpoint, limit_call
+from meshq.registry.redis.client.connection import ClusterConnection, RedisCommand, RedisEndpoint, limit_call
 from meshq.registry.redis.client.errors import REDIS_ERRORS
 from meshq.registry.redis.scripts import MAX_BLOCKING_READ_SECONDS
 from meshq.registry.redis.store.job_output import RedisJobOutput
@@ -117,6 +117,11 @@ class RedisStore:
         self._timeout = timeout
         self._blocking_connection = endpoint.connect(timeout)
         self._large_value_lock = asyncio.Lock()
+        self._can_pipeline_completion = not isinstance(self._blocking_connection, ClusterConnection)
+        """Whether a key's completion may share a round trip with its response. A cluster would not keep their order.
+
+        Such a completion cannot be merged with others, so only one at a time does this.
+        """
         self._key_prefix = f"meshq:{mesh}"
         self._retention_limits = retention or RetentionLimits()
         self._results = RedisResultQuota(self._batcher, self._key_prefix, self._retention_limits)
@@ -170,31 +175,38 @@ class RedisStore:
     ) -> None:
         # A repeated write gets the same ID, so it takes no more space. The owner's name makes the ID unpredictable.
         response_id = hash_parts(key.scope.encode(), key.digest.encode(), owner.encode())
-        is_stored = is_storable(response) and await self._put_response(key, response_id, response, ttl_seconds)
-        stored_id = response_id if is_stored else ""
-        args = (key.digest, key.is_scoped_by_digest, owner, status, stored_id, _to_ms(ttl_seconds))
-        await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
-
-    async def _put_response(self, key: IdempotencyKey, response_id: str, response: bytes, ttl_seconds: float) -> bool:
-        """Store a response, and return whether that succeeded."""
-        keys = [self._response_key(key, response_id), *self._origin_keys(key.origin)]
+        ttl_ms = _to_ms(ttl_seconds)
         quota = self._retention_limits.max_bytes
-        args = (
-            key.service,
-            response_id,
-            response,
-            _to_ms(ttl_seconds),
-            bool(key.origin),
-            quota,
-            pin_quota(len(response), quota),
-        )
-        if len(response) <= LARGE_RESPONSE_BYTES:
+        keys = [self._response_key(key, response_id), *self._origin_keys(key.origin)]
+        args = (key.service, response_id, response, ttl_ms, bool(key.origin), quota, pin_quota(len(response), quota))
+
+        def complete(stored_id: str, batch_tag: str) -> Awaitable[object]:
+            key_args = (key.digest, key.is_scoped_by_digest, owner, status, stored_id, ttl_ms)
+            return self._batcher.call("complete_key", batch_tag, self._idempotency_keys(key), key_args)
+
+        # The response goes first, so that no duplicate finds a completed key whose response is still to come.
+        if self._can_pipeline_completion and 0 < len(response) <= LARGE_RESPONSE_BYTES:
+            storing = self._batcher.call("put_response", QUOTA_HASH_TAG, keys, args)
+            self._can_pipeline_completion = False
+            try:
+                # A unique tag keeps the completion out of an earlier call, which could precede the response. A response
+                # that finds no room then looks like an evicted one.
+                await asyncio.gather(storing, complete(response_id, batch_tag=response_id))
+            finally:
+                self._can_pipeline_completion = True
+        else:
+            is_stored = is_storable(response) and await self._put_response(keys, args, len(response))
+            await complete(response_id if is_stored else "", batch_tag=key.service)
+
+    async def _put_response(self, keys: Sequence[str], args: Sequence[Any], size: int) -> bool:
+        """Store a response of `size` bytes, and return whether that succeeded."""
+        if size <= LARGE_RESPONSE_BYTES:
             return await self._batcher.call("put_response", QUOTA_HASH_TAG, keys, args) == [True]
         try:
             return await self._call_for_large_value("put_response", QUOTA_HASH_TAG, keys, args) == [True]
         except StoreUnavailableError as error:
             # The key must be completed anyway; otherwise a duplicate request would be processed again.
-            logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(response), error)
+            logger.warning("failed to store a response of %d bytes: %s; storing only its status", size, error)
             return False
 
     async def _read_response(self, key: IdempotencyKey, status: int, response_id: str) -> KeyLookup:
