@@ -73,8 +73,8 @@ class DeadLetterLister:
         async def read(queue: str) -> None:
             async with slots:
                 if self.selection.matches_all and self.clock.monotonic() >= budget_deadline:
-                    count = await self.queues.count([queue])
-                    self._remaining_count += count
+                    lengths = await self.queues.get_lengths([queue])
+                    self._remaining_count += lengths[queue]
                 else:
                     await self._read_queue(queue)
 
