@@ -196,6 +196,7 @@ migration: need-bench-servers $(addprefix build/migration/,celery node_modules s
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
 bench.messaging := build/bench/.installed build/bullmq/node_modules build/moleculer/node_modules build/peers need-bench-servers need-nginx
+bench.features := build/bench/.installed need-bench-servers
 bench.overload := build/bench/.installed need-bench-servers need-nginx
 bench.backlog := build/bench/.installed build/peers need-bench-servers
 bench.streams := build/bench/.installed need-bench-servers

@@ -6,20 +6,25 @@ writes every sample to benchmarks/results/. docs/reference/benchmarks.md describ
 
 import argparse
 import json
-import resource
-import signal
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import asdict
-from pathlib import Path
 from statistics import median
 
 from benchmarks import calls, durable, network, page, report
 from benchmarks.measure import Host
-from benchmarks.rounds import Workload, add_revision, add_round_options, run_rounds, select_cases, start_environment
+from benchmarks.rounds import (
+    RESULTS_DIR,
+    Workload,
+    add_revision,
+    add_round_options,
+    list_cases,
+    prepare_process,
+    run_rounds,
+    select_cases,
+    start_environment,
+)
 
-RESULTS_DIR = Path(__file__).parent / "results"
 WORKLOADS = (*calls.WORKLOADS, *durable.WORKLOADS)
 OPTIONAL_WORKLOADS = ("fastapi", "saturated", "gateway", "tracing")
 """The workloads that run only if `--only` names them."""
@@ -31,10 +36,7 @@ IDLE = "idle"
 def main() -> None:
     arguments, workloads = _parse_arguments()
     network.enter_network_namespace()
-    # Exit normally, to stop child processes and remove temporary directories.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # for the connections of the burst workload
+    prepare_process()
     with start_environment(arguments.seconds, arguments.count) as bench:
         idle_sidecar, startup_seconds = calls.start_idle_sidecar(bench)
         samples = run_rounds(bench, workloads, arguments.rounds, arguments.seed)
@@ -65,18 +67,14 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,
-        epilog="workloads and their cases:\n"
-        + "".join(f"  {workload.name:12}{', '.join(workload.cases)}\n" for workload in WORKLOADS)
-        + f"  {IDLE:12}only the idle sidecar, which every run measures\n\n"
+        epilog=list_cases(WORKLOADS)
+        + f"  {IDLE:14}only the idle sidecar, which every run measures\n\n"
         + f"These run only if --only names them: {', '.join(OPTIONAL_WORKLOADS)}.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_round_options(parser)
     parser.add_argument("--seconds", type=float, default=1.5, help="duration of a measurement, after its warm-up")
     parser.add_argument("--count", type=int, default=12_000, help="number of messages in a backlog; a multiple of 100")
-    scope = parser.add_mutually_exclusive_group()
-    scope.add_argument("--only", help="comma-separated list of WORKLOAD or WORKLOAD/CASE; the baseline always runs")
-    scope.add_argument("--publish", action="store_true", help="update the benchmarks page and the README's table")
     arguments = parser.parse_args()
     if arguments.count < 1 or arguments.count % durable.BATCH_SIZE:
         parser.error(f"--count {arguments.count} is not a multiple of {durable.BATCH_SIZE}")

@@ -62,6 +62,7 @@ JOB_BACKLOG_DIVISOR = 2
 """Jobs are slower than events, so their backlog is shorter."""
 CELERY_BACKLOG_DIVISOR = 8
 """With the others' backlog, Celery would take as long as all of them together."""
+LIVE_EVENTS_DIVISOR = 4
 BASELINE_MODULE = "benchmarks.baseline_durable"
 
 CALL_LOAD = (CALL_PATH, "--durable", f"--concurrency={CONCURRENCY}")
@@ -266,7 +267,7 @@ def _drain_events(
 
 def _prepare_live_events(mode: str, options: Sequence[str], bench: BenchEnvironment) -> Measurement:
     """The subscriber runs throughout, because an instance takes seconds to acquire the partitions of ordered events."""
-    settings, count = bench.stack.enter_context(mesh.new_mesh(bench)), bench.count // JOB_BACKLOG_DIVISOR
+    settings, count = bench.stack.enter_context(mesh.new_mesh(bench)), bench.count // LIVE_EVENTS_DIVISOR
     app, subscriber = bench.stack.enter_context(_start_sink(bench, settings, count, mode))
     subscriber.wait_ready()
     sender = bench.stack.enter_context(_start_sender(settings))

@@ -51,6 +51,23 @@ class Sample:
     failures: int = 0
     first_token_ms: float | None = None
     """For token streams, the median time from a request to its first token."""
+    private_mb: float | None = None
+    """For a process that was started, its private memory while it is idle."""
+
+    @property
+    def ms_each(self) -> float:
+        """The elapsed time per message."""
+        return 1000 / self.rate
+
+    @property
+    def cpu_ms(self) -> float:
+        """The CPU time per message of all processes."""
+        return sum(self.cpu_us.values()) / 1000
+
+    @property
+    def sidecar_cpu_ms(self) -> float:
+        """The CPU time per message of the sidecars and Redis."""
+        return (self.cpu_us.get("sidecars", 0) + self.cpu_us.get("redis", 0)) / 1000
 
 
 def python_command(module: str, *arguments: str) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import TextIO
 from urllib.error import URLError
 
 from benchmarks.measure import BODY, python_command, wait_until
@@ -37,7 +38,7 @@ def app_settings(app_port: int, service: str = SERVICE) -> dict[str, str]:
     return {"MESHQ_SERVICE": service, "MESHQ_APP_PORT": str(app_port)}
 
 
-def _build_environment(settings: Mapping[str, str]) -> dict[str, str]:
+def build_environment(settings: Mapping[str, str]) -> dict[str, str]:
     """Return this process's environment with `settings` as its only meshq settings, so that all others are defaults."""
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith(("MESHQ_", "OTEL_"))},
@@ -48,7 +49,7 @@ def _build_environment(settings: Mapping[str, str]) -> dict[str, str]:
 def run_cli(settings: Mapping[str, str], *arguments: str, stdin: str = "") -> str:
     """Run a `meshq` command, and return its output."""
     command = python_command("meshq", *arguments)
-    return subprocess.check_output(command, input=stdin, env=_build_environment(settings), text=True)
+    return subprocess.check_output(command, input=stdin, env=build_environment(settings), text=True)
 
 
 def set_route_policy(settings: Mapping[str, str], policy: Mapping[str, object]) -> None:
@@ -59,7 +60,7 @@ def set_route_policy(settings: Mapping[str, str], policy: Mapping[str, object]) 
 def start_control(bench: BenchEnvironment, settings: Mapping[str, str]) -> Iterator[dict[str, str]]:
     """Start `meshq control`, and yield the settings with its URL, for the CLI."""
     port = free_port()
-    env = _build_environment(settings) | {"MESHQ_MANAGEMENT_URL": bench.cluster.management_url}
+    env = build_environment(settings) | {"MESHQ_MANAGEMENT_URL": bench.cluster.management_url}
     with subprocess.Popen(python_command("meshq", "control", f"--port={port}"), env=env) as process:
         try:
             yield {**settings, "MESHQ_CONTROL_URL": f"http://127.0.0.1:{port}"}
@@ -109,14 +110,17 @@ class SidecarProcess:
 
 
 @contextmanager
-def start_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[SidecarProcess]:
-    """Start a sidecar. `module` names another module to run with the sidecar's settings, and its arguments."""
+def start_sidecar(settings: Mapping[str, str], *module: str, log: TextIO | None = None) -> Iterator[SidecarProcess]:
+    """Start a sidecar. `module` names another module to run with the sidecar's settings, and its arguments.
+
+    Without `log`, it has this process's output.
+    """
     port, admin = free_port(), free_port()
-    env = _build_environment(settings) | {"MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_ADMIN_PORT": str(admin)}
+    env = build_environment(settings) | {"MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_ADMIN_PORT": str(admin)}
     env.setdefault("MESHQ_CAPTURE", "disabled")  # all sidecars share a network namespace, and so the capture port
     if not module:
         env |= {"MESHQ_PORT": str(port), "MESHQ_DNS_PORT": str(free_port())}
-    process = subprocess.Popen(python_command(*(module or ("meshq_sidecar",))), env=env)
+    process = subprocess.Popen(python_command(*(module or ("meshq_sidecar",))), env=env, stdout=log, stderr=log)
     try:
         yield SidecarProcess(process, port, admin)
     finally:

@@ -2,6 +2,8 @@
 
 import argparse
 import random
+import resource
+import signal
 import subprocess
 import sys
 import threading
@@ -24,12 +26,19 @@ from tests.support.servers.processes import ServerUnavailableError, free_port
 from tests.support.servers.rabbitmq import Cluster, LocalNode
 from tests.support.servers.redis import RedisServer
 
+RESULTS_DIR = Path(__file__).parent / "results"
 PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
 PEER_TO_PEER = "peer-to-peer"
 CAPTURED = "captured"
 ENVOY = "envoy"
 CELERY, DRAMATIQ, TASKIQ, BULLMQ = "celery", "dramatiq", "taskiq", "bullmq"
+
+
+def build_revision_variables(revision: Path | None) -> dict[str, str]:
+    """Return the environment variables with which Python imports meshq from `revision`, and the benchmarks from here."""
+    # Without PYTHONSAFEPATH, the working directory takes precedence.
+    return {"PYTHONPATH": f"{revision}:{ROOT}", "PYTHONSAFEPATH": "1"} if revision else {}
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,9 +60,7 @@ class BenchEnvironment:
 
     @property
     def revision_variables(self) -> dict[str, str]:
-        """The environment variables with which Python imports meshq from `revision`, and the benchmarks from here."""
-        # Without PYTHONSAFEPATH, the working directory takes precedence.
-        return {"PYTHONPATH": f"{self.revision}:{ROOT}", "PYTHONSAFEPATH": "1"} if self.revision else {}
+        return build_revision_variables(self.revision)
 
     def sdk_command(self, module: str, *arguments: str) -> tuple[str, ...]:
         """Return the command that runs a module with the SDK of `revision`."""
@@ -176,7 +183,7 @@ def add_revision(workloads: Sequence[Workload], revision: Path | None) -> list[W
     if revision is None:
         return list(workloads)
     # The cases cache their processes by environment, so each revision has its own.
-    switch = cache(partial(replace, revision=revision.resolve()))
+    switch = cache(partial(replace, revision=revision))
 
     def copy_case(case: Case) -> Case:
         return Case(f"{case.label}, at {revision.name}", lambda bench: case.prepare(switch(bench)))
@@ -199,12 +206,27 @@ def add_round_options(parser: argparse.ArgumentParser) -> None:
         metavar="DIRECTORY",
         help="also run the meshq cases with the revision that is installed there; `make bench AGAINST=REVISION` sets it",
     )
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--only", help="comma-separated list of WORKLOAD or WORKLOAD/CASE; the baseline always runs")
+    scope.add_argument("--publish", action="store_true", help="write the results into the documentation")
+
+
+def list_cases(workloads: Sequence[Workload]) -> str:
+    """Return the text for `--help`."""
+    return "workloads and their cases:\n" + "".join(f"  {each.name:14}{', '.join(each.cases)}\n" for each in workloads)
+
+
+def prepare_process() -> None:
+    """Exit normally on SIGTERM, to stop child processes and remove temporary files, and allow thousands of connections."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
 
 
 def _parse_revision(text: str) -> Path:
     if not Path(text, "meshq_sidecar").is_dir():
         raise argparse.ArgumentTypeError(f"meshq is not installed in {text}: use `make bench AGAINST=REVISION`")
-    return Path(text)
+    return Path(text).resolve()
 
 
 def run_rounds(bench: BenchEnvironment, workloads: Sequence[Workload], rounds: int, seed: int) -> Samples:
@@ -223,7 +245,7 @@ def run_rounds(bench: BenchEnvironment, workloads: Sequence[Workload], rounds: i
                 started_at, sample = time.perf_counter(), measure()
                 samples.setdefault((workload.name, case), []).append(sample)
                 print(
-                    f"round {number}/{rounds}  {workload.name}/{case}: {sample.rate:,.0f}/s "
+                    f"round {number}/{rounds}  {workload.name}/{case}: {sample.rate:,.1f}/s "
                     f"({time.perf_counter() - started_at:.1f} s)",
                     file=sys.stderr,
                     flush=True,

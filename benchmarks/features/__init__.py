@@ -1,0 +1,1 @@
+"""The suite that times each feature through each interface, against a plain baseline."""
