@@ -12,9 +12,9 @@ def main() -> None:
         print(f"meshq {__version__}")
         return
     with require_cli_extra("meshq"):
-        from meshq.cli.main import app
+        from meshq.cli.tree import build_app
 
-        app(prog_name="meshq")
+        build_app(*sys.argv[1:2])(prog_name="meshq")
 
 
 if __name__ == "__main__":

@@ -255,6 +255,21 @@ def test_python_m_meshq_prints_version_help_and_usage_errors() -> None:
 
 
 @pytest.mark.slow
+def test_command_does_not_import_unrelated_commands() -> None:
+    script = (
+        "import sys; sys.argv = ['meshq', 'queues', '--help']\nfrom meshq.__main__ import main\n"
+        "try: main()\nexcept SystemExit: pass\nprint('|'.join(sys.modules))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=environment(), capture_output=True, text=True, timeout=60, check=True
+    )
+    modules = set(done.stdout.splitlines()[-1].split("|"))
+    assert "Usage: meshq queues [OPTIONS]" in done.stdout
+    assert "meshq.cli.commands.queues" in modules
+    assert not modules & {"meshq.cli.commands.jobs", "meshq.cli.commands.install", "meshq.cli.top"}
+
+
+@pytest.mark.slow
 def test_help_imports_no_server_code() -> None:
     """The help is fast only because the commands import their dependencies lazily."""
     script = (
