@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 # The mallopt(3) parameter numbers, from malloc.h.
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 MMAP_THRESHOLD_BYTES = 8 * 2**20
 """Allocation size at or above which glibc uses mmap, and so returns freed memory to the system immediately.
 
@@ -143,10 +144,14 @@ def _raise_open_file_limit() -> None:
 
 
 def _set_malloc_thresholds() -> None:
-    """Let glibc reuse the memory of large bodies. Fixed thresholds also turn off its own unbounded adjustment."""
+    """Let glibc reuse the memory of large bodies. Fixed thresholds also turn off its own unbounded adjustment.
+
+    The object store's threads, one for each core, share the main arena. Each would otherwise keep free memory of its own.
+    """
     with suppress(AttributeError):  # the C library is not glibc
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def _trim_heap_periodically() -> None:

@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from datetime import timedelta
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
@@ -24,10 +24,10 @@ MIN_PART_BYTES = 5 * 2**20
 """The smallest part of a multipart upload that S3 accepts. R2 also requires all but the last to have the same size."""
 MAX_PARTS = 10_000
 """S3's limit for one upload."""
-MAX_UPLOADS = 4
-"""Further uploads wait before they start their streams, which bounds the memory."""
-PARTS_PER_UPLOAD = 2
-"""The number of parts that an upload holds in memory, and sends concurrently."""
+UPLOAD_SLOTS = 4
+"""An upload waits for a slot before it starts its stream, which bounds the memory. A large, lone upload takes two."""
+PARTS_PER_SLOT = 2
+"""The number of parts that an upload holds in memory, and sends concurrently, for each of its slots."""
 ABORT_DELAY_SECONDS = 1.0
 """How long an interrupted upload lets its parts arrive. S3 can keep a part that is in flight during the abort."""
 MAX_OPEN_RESPONSES = 8
@@ -66,30 +66,39 @@ class Bucket:
         self._name = f"s3://{location.bucket}/{self._prefix}"
         self._clients: dict[bool, S3Store] = {}
         """By `outlasts_outage`, because obstore's retries are a setting of the client."""
-        self._upload_slots = asyncio.Semaphore(MAX_UPLOADS)
-        self._unfinished_upload_count = 0
+        self._upload_slots = asyncio.Semaphore(UPLOAD_SLOTS)
+        self._wanted_slot_count = 0
+        """The slots of all unfinished uploads, including those that wait."""
         self._open_responses: dict[object, BytesStream | None] = {}
         """By download; None until the headers arrive. Removing the only reference to one closes its connection."""
 
     @property
     def waiting_upload_count(self) -> int:
-        return max(0, self._unfinished_upload_count - MAX_UPLOADS)
+        return max(0, self._wanted_slot_count - UPLOAD_SLOTS)
 
     async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None, *, outlasts_outage: bool) -> None:
         part_bytes = max(MIN_PART_BYTES, (length or 0) // MAX_PARTS + 1)
-        is_multipart = length is None or length > PARTS_PER_UPLOAD * MIN_PART_BYTES
+        is_multipart = length is None or length > PARTS_PER_SLOT * MIN_PART_BYTES
         if is_multipart:
             chunks = _delay_abort(chunks, part_bytes)
-        self._unfinished_upload_count += 1
+        # A body of unknown length is often produced slowly, and would hold its second slot for nothing.
+        slot_count = 2 if is_multipart and length and not self._wanted_slot_count else 1
+        self._wanted_slot_count += slot_count
         try:
-            async with self._upload_slots:
+            async with AsyncExitStack() as slots:
+                for _ in range(slot_count):
+                    await slots.enter_async_context(self._upload_slots)
                 with self._translate_errors(key):
                     client = await self._get_client(outlasts_outage=outlasts_outage)
                     await client.put_async(
-                        key, chunks, use_multipart=is_multipart, chunk_size=part_bytes, max_concurrency=PARTS_PER_UPLOAD
+                        key,
+                        chunks,
+                        use_multipart=is_multipart,
+                        chunk_size=part_bytes,
+                        max_concurrency=slot_count * PARTS_PER_SLOT,
                     )
         finally:
-            self._unfinished_upload_count -= 1
+            self._wanted_slot_count -= slot_count
 
     async def read(self, key: str) -> AsyncGenerator[ObjectChunk]:
         """Yield the object's first range, and the rest from one response, which arrives while the reader works.

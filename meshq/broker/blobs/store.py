@@ -46,6 +46,9 @@ class ObjectStore:
                 chunks = self._enforce_rate(chunks, min_rate)
             async for chunk in chunks:
                 digest.update(chunk)
+                if not buffer and len(chunk) >= MIN_WRITE_BYTES:
+                    yield chunk
+                    continue
                 buffer += chunk
                 if len(buffer) >= MIN_WRITE_BYTES:
                     yield bytes(buffer)

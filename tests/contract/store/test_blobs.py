@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from meshq.backends import create_blob_store
 from meshq.broker.blobs.backend import MAX_RANGE_BYTES
-from meshq.broker.blobs.bucket import MAX_UPLOADS, MIN_PART_BYTES
+from meshq.broker.blobs.bucket import MIN_PART_BYTES, UPLOAD_SLOTS
 from meshq.cli.main import app
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.http.streams import BodyStream, StreamOutcome
@@ -114,7 +114,7 @@ async def test_slow_upload_fails_only_if_it_delays_another(
     blobs: BlobStore, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.broker.blobs.store.MAX_LAG_SECONDS", 0)
-    streams = [BodyStream() for _ in range(MAX_UPLOADS)]
+    streams = [BodyStream() for _ in range(UPLOAD_SLOTS)]
     uploads = [asyncio.create_task(blobs.put(f"{KEY}{n}", stream, 1e12)) for n, stream in enumerate(streams)]
     for stream in streams:
         await wait_writable(stream)

@@ -9,10 +9,10 @@ import pytest
 
 from meshq.backends import create_blob_store
 from meshq.broker.blobs.backend import FIRST_RANGE_BYTES, MAX_RANGE_BYTES
-from meshq.broker.blobs.bucket import MAX_OPEN_RESPONSES, MIN_PART_BYTES, PARTS_PER_UPLOAD
+from meshq.broker.blobs.bucket import MAX_OPEN_RESPONSES, MIN_PART_BYTES, PARTS_PER_SLOT, UPLOAD_SLOTS
 from meshq.core.http.streams import BodyStream
 from meshq.interfaces import BlobStore
-from meshq.runtime.streams import fill_stream, iterate_stream
+from meshq.runtime.streams import fill_stream, iterate_stream, wait_writable
 from tests.support.servers.s3_proxy import S3Proxy, S3Request, S3Response
 from tests.support.servers.seaweedfs import BUCKET
 
@@ -30,7 +30,7 @@ def blobs(s3_proxy: S3Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture(scope="module")
 def body() -> bytes:
-    return random.Random(0).randbytes(PARTS_PER_UPLOAD * MIN_PART_BYTES)
+    return random.Random(0).randbytes(PARTS_PER_SLOT * MIN_PART_BYTES)
 
 
 def count_open_ranges(proxy: S3Proxy) -> int:
@@ -43,24 +43,55 @@ async def test_body_of_10_mib_takes_three_requests(blobs: BlobStore, s3_proxy: S
     assert [request.method for request in s3_proxy.requests] == ["PUT", "GET", "GET"]
 
 
-async def test_parts_are_uploaded_concurrently_but_no_more_are_read(blobs: BlobStore, s3_proxy: S3Proxy) -> None:
-    stream = BodyStream()
+@pytest.mark.parametrize(
+    ("length", "has_other_upload", "part_count"),
+    [(None, False, 2), (6 * MIN_PART_BYTES, False, 4), (6 * MIN_PART_BYTES, True, 2)],
+    ids=["unknown length", "alone", "beside another"],
+)
+async def test_parts_are_uploaded_concurrently_but_no_more_are_read(
+    blobs: BlobStore, s3_proxy: S3Proxy, length: int | None, has_other_upload: bool, part_count: int
+) -> None:
+    other_stream = BodyStream(1)
+    other_upload = asyncio.create_task(blobs.put(f"{KEY}2", other_stream))
+    await wait_writable(other_stream)
+    other_stream.write(b"x")
+    if not has_other_upload:
+        other_stream.end()
+        await other_upload
+    stream = BodyStream(length)
     read_sizes = []
-    all_parts_arrived = threading.Barrier(PARTS_PER_UPLOAD, lambda: read_sizes.append(stream.read_bytes), timeout=60)
+    all_parts_arrived = threading.Barrier(part_count, lambda: read_sizes.append(stream.read_bytes), timeout=60)
 
     def hold_first_parts(request: S3Request) -> S3Response:
-        if 0 < int(request.query.get("partNumber", 0)) <= PARTS_PER_UPLOAD:
+        if 0 < int(request.query.get("partNumber", 0)) <= part_count:
             all_parts_arrived.wait()
         return s3_proxy.forward(request)
 
     async def generate_body():
-        for _ in range(4 * MIN_PART_BYTES // 2**16):
+        for _ in range(6 * MIN_PART_BYTES // 2**16):
             yield bytes(2**16)
 
     s3_proxy.respond = hold_first_parts
     ref, _ = await asyncio.gather(blobs.put(KEY, stream), fill_stream(stream, generate_body()))
     await blobs.verify(ref)
-    assert read_sizes[0] < PARTS_PER_UPLOAD * MIN_PART_BYTES + MAX_RANGE_BYTES
+    other_stream.end()
+    await other_upload
+    assert read_sizes[0] < part_count * MIN_PART_BYTES + MAX_RANGE_BYTES
+
+
+async def test_large_upload_that_began_alone_counts_twice_toward_the_limit(blobs: BlobStore) -> None:
+    *started_streams, last_stream = streams = [BodyStream(6 * MIN_PART_BYTES) for _ in range(UPLOAD_SLOTS)]
+    uploads = [asyncio.create_task(blobs.put(f"{KEY}{n}", stream)) for n, stream in enumerate(streams)]
+    for stream in started_streams:
+        await wait_writable(stream)
+    await blobs.delete("other")  # a round trip, as the start of an upload takes
+    assert not last_stream.is_started
+
+    started_streams[0].abort("the client left")
+    assert await wait_writable(last_stream)
+    for stream in streams:
+        stream.abort("the client left")
+    await asyncio.gather(*uploads, return_exceptions=True)
 
 
 async def test_only_a_few_unread_downloads_hold_a_response(blobs: BlobStore, s3_proxy: S3Proxy, body: bytes) -> None:
