@@ -3,13 +3,15 @@
 import inspect
 import subprocess
 import sys
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from benchmarks import page, report
 from benchmarks.__main__ import DEFAULT_WORKLOADS
-from benchmarks.features.rig import has_attribute
+from benchmarks.features.__main__ import format_workload
+from benchmarks.features.rig import build_workloads, has_attribute
 from benchmarks.features.table import GROUPS
 from benchmarks.http_load import KEY_COUNT, fill_placeholders
 from benchmarks.measure import Sample
@@ -111,3 +113,17 @@ def test_features_match_their_operations_and_the_sdk(group):
     for feature in GROUPS[group].features.values():
         inspect.signature(feature.operation).bind(None)
         assert feature.needs is None or has_attribute(None, feature.needs)
+
+
+def test_every_feature_table_can_be_formatted():
+    tables = {}
+    for workload in build_workloads(None):
+        sizes = dict(zip(workload.cases, count(1, 9), strict=False))
+        samples = {
+            (workload.name, case): [Sample(1, 100 / size, None, None, {"sidecars": 1000 * size}, 0, private_mb=40)]
+            for case, size in sizes.items()
+        }
+        tables[workload.name] = format_workload(workload, samples)
+
+    assert tables["children"].endswith("| 5,000 children | 100 | 10.00 | 10.00 | 10.00 |")
+    assert "| A sidecar, until it is ready | 100 | 10.00 | 40 |" in tables["start"]
