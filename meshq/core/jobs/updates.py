@@ -58,8 +58,8 @@ MAX_REORDER_MS = 500
 """How far the clocks of two sidecars may differ. If they send unique jobs within this time, neither counts as earlier."""
 
 
-class _Command(Struct, frozen=True, tag=str.lower):
-    """Lua receives a command as a table of its fields, with its name in `type`."""
+class _Command(Struct, frozen=True, tag=str.lower, omit_defaults=True):
+    """Lua receives a command as a table of its fields, with its name in `type`. Its metatable supplies the defaults."""
 
 
 class _MessageCommand(_Command, frozen=True, kw_only=True):
@@ -120,6 +120,8 @@ class Acquire(_MessageCommand, frozen=True, kw_only=True):
     waits: int = 0
     fresh_replay_ms: int = 0
     """As in `Accept`."""
+    may_take_over: bool = True
+    """False if another holder's lease may have expired only because of an outage."""
 
     def to_report(self) -> Report:
         """Return the report that this command's attempt is running."""

@@ -31,7 +31,7 @@ function cmsgpack.unpack_limit(data, count, offset)
   return check_decoded(unpack_limit(data, count, offset))
 end
 
--- As in Redis, a misspelt variable is an error, and a function cannot keep state between calls.
+-- As in Redis, a misspelt variable is an error.
 local function reject_global(_, name)
   error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
 end

@@ -84,7 +84,7 @@ class FunctionLibrary:
 
 @cache
 def load_library() -> FunctionLibrary:
-    """Compile meshq's functions. They have no state, so all servers in a process share them."""
+    """Compile meshq's functions. They keep no data between calls, so all servers in a process share them."""
     return FunctionLibrary(build_library())
 
 

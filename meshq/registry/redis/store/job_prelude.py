@@ -2,8 +2,9 @@
 
 import json
 import re
+from typing import get_args
 
-from msgspec.structs import astuple
+from msgspec import structs
 
 from meshq.core.formats import MARKED_VERSION_BYTES
 from meshq.core.jobs.limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS, RESERVATION_MS
@@ -34,6 +35,8 @@ from meshq.core.jobs.updates import (
     MAX_REORDER_MS,
     SUCCESSOR_GRACE_MS,
     UNREADABLE_RECHECK_SECONDS,
+    JobUpdate,
+    Replace,
 )
 
 _START_PARTS = ("key", "unique_order", "start")
@@ -84,6 +87,18 @@ def build_limit_prelude() -> str:
     return "".join(f"local {name} = {value}\n" for name, value in constants.items())
 
 
+def build_command_prelude() -> str:
+    """Return the Lua that precedes update_jobs.lua: for each type of command, a metatable with its default values."""
+    metatables = []
+    for command in (*get_args(JobUpdate), Replace):
+        optional_fields = [
+            field for field in structs.fields(command) if not field.required and field.default is not None
+        ]
+        defaults = ", ".join(f"{field.name} = {json.dumps(field.default)}" for field in optional_fields)
+        metatables.append(f"{command.__name__.lower()} = {{__index = {{{defaults}}}}},\n")
+    return f"local COMMAND_DEFAULTS = {{\n{''.join(metatables)}}}\n"
+
+
 def build_job_script(source: str) -> str:
     """Return a script in `JOB_SCRIPT_PARTS`, given its source with all its parts.
 
@@ -124,7 +139,7 @@ def build_job_script(source: str) -> str:
     }
     finished_states = ", ".join(f"{state} = true" for state in sorted(FINISHED_STATES))
     states = ", ".join(f"{state} = true" for state in JobState)
-    defaults = ", ".join(json.dumps(value) for value in astuple(JobRecord()))
+    defaults = ", ".join(json.dumps(value) for value in structs.astuple(JobRecord()))
     decoded_count = 1 + max(fields.index(name) for name in _SUMMARY_FIELDS)
     prelude = f"""
 local IS_FINISHED = {{{finished_states}}}

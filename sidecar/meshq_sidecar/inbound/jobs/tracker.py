@@ -82,6 +82,7 @@ from meshq.messaging.jobs.history_writer import (
 )
 from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH_SECONDS
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
@@ -359,9 +360,6 @@ class JobTracker:
             return await inner(message)
         request = message.request
         caller = message.sender.name
-        # `Acquire` would take an expired lease over, so look first.
-        if self._outages.may_lack_reports and (turned_away := await self.try_turn_away(message)):
-            return turned_away
         leased_job = self._leased_jobs.setdefault((caller, request.id), job)
         if leased_job is not job:  # this process has another message of the same job
             return Attempt(request, _yield_to(leased_job, request))
@@ -654,6 +652,7 @@ class JobTracker:
             is_alone=self._is_alone(request),
             due_ms=get_due_ms(request),
             waits=request.durable_options.waits,
+            may_take_over=not self._outages.may_lack_reports,
         )
 
     def _report_attempt(self, job: TrackedJob, attempt: Attempt) -> None:
@@ -796,9 +795,13 @@ class JobTracker:
                 self._report(job, replace(renewal, lease_until_ms=now_ms + JOB_LEASE_MS))
 
     async def _interrupt_cancelled_jobs(self) -> None:
-        # Skip the jobs that have only just arrived: their `Acquire` reveals a cancellation without an extra read.
+        # Skip the jobs that have just started or are about to, because `Acquire` reveals a cancellation.
         cutoff = self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
-        jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
+        jobs = [
+            job
+            for job in self._jobs.values()
+            if job.message.received_at <= (cutoff if job.lease_report else cutoff - MAX_PREFETCH_SECONDS)
+        ]
         reads = {job: _build_read(job.message.request) for job in jobs}
         await asyncio.gather(*[self._reads.submit(job.message.sender.name, read) for job, read in reads.items()])
         cancelled_jobs = [job for job, read in reads.items() if read.reply is not None]

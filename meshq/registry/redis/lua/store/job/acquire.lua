@@ -2,6 +2,8 @@ function apply.acquire(stored, command, job)
   local decision, replaced = decide_start(stored, command, job)
   if decision ~= 'start' then
     return nil, decision, replaced
+  elseif not command.may_take_over and stored and stored[LEASE_UNTIL_MS] > 0 and stored[HOLDER] ~= command.holder then
+    return nil, 'elsewhere'
   elseif get_memory().fill > START_FILL then
     return nil, 'full'
   end
