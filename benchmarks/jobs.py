@@ -1,9 +1,11 @@
-"""`make bench SUITE=jobs`: measure job listings and Redis memory with 100,000 jobs in the history.
+"""`make bench SUITE=jobs`: measure job listings, counts, statistics and memory with 200,000 jobs in the history.
 
-Each listing is a request to the real control API, which runs on Redis in this process.
+Each query is a request to the real control API, which runs on Redis in this process.
 """
 
 import argparse
+import os
+import random
 import secrets
 import sys
 import time
@@ -15,22 +17,24 @@ from typing import NamedTuple
 import uvloop
 from redis import Redis
 
+from benchmarks.measure import Host
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.updates import Accept, Report
 from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
 from tests.support.http_tools import RawPeer, connected
 from tests.support.servers.find import dedicated_redis
 
-GOAL_SECONDS = 1.0
+GOAL_SECONDS = 0.2
 JOBS_PER_WRITE = 500
 JOB_INTERVAL_MS = 500
 
 
 class Scenario(NamedTuple):
-    """A job history in which all jobs have the same state."""
+    """A job history in which all jobs have the same state, except that every 1,000th of the finished ones has failed."""
 
     state: JobState
     services: int
@@ -38,40 +42,47 @@ class Scenario(NamedTuple):
 
 
 SCENARIOS = (
-    Scenario(JobState.SUCCEEDED, 1),
-    Scenario(JobState.QUEUED, 1),
-    Scenario(JobState.SCHEDULED, 1),
+    Scenario(JobState.SUCCEEDED, 10),
     Scenario(JobState.SUCCEEDED, 200),
+    Scenario(JobState.QUEUED, 2),
 )
 
 
-def build_acceptance(state: JobState, number: int, created_ms: int) -> Accept:
+def build_acceptance(number: int, created_ms: int) -> Accept:
     return Accept(
         created_ms=created_ms,
         labels=f",order={1_000_000 + number},tenant=customer-{number % 100},",
         path=f"/documents/{1_000_000 + number}/convert",
-        due_ms=created_ms + 7 * 86_400_000 if state is JobState.SCHEDULED else 0,
+    )
+
+
+def build_outcome(number: int, created_ms: int) -> Report:
+    started_ms = created_ms + round(random.lognormvariate(4, 1))
+    return Report(
+        state=JobState.SUCCEEDED if number % 1000 else JobState.FAILED,
+        instance="ocr-7d9f8b6c54-k3m2q-a1b2c3",
+        version="1.4.2",
+        attempt=1,
+        acquired_ms=started_ms,
+        finished_ms=started_ms + round(random.lognormvariate(5, 1)),
+        status=200 if number % 1000 else 422,
     )
 
 
 async def fill_history(store: RedisStore, scenario: Scenario, job_ids: Sequence[str], now_ms: int) -> None:
     """Record the jobs, of which the first is the oldest."""
     first_ms = now_ms - JOB_INTERVAL_MS * len(job_ids)
-    success = Report(
-        state=JobState.SUCCEEDED,
-        instance="ocr-7d9f8b6c54-k3m2q-a1b2c3",
-        version="1.4.2",
-        attempt=1,
-        acquired_ms=now_ms,
-        status=200,
-    )
     for service in range(scenario.services):
         numbers = iter(range(service, len(job_ids), scenario.services))
         while batch := list(islice(numbers, JOBS_PER_WRITE)):
-            updates = {job_ids[n]: build_acceptance(scenario.state, n, first_ms + JOB_INTERVAL_MS * n) for n in batch}
+            updates = {job_ids[n]: build_acceptance(n, first_ms + JOB_INTERVAL_MS * n) for n in batch}
             await store.update_jobs(f"ocr-{service}", "storefront", updates)
             if scenario.state is JobState.SUCCEEDED:
-                await store.update_jobs(f"ocr-{service}", "storefront", dict.fromkeys(updates, success))
+                await store.update_jobs(
+                    f"ocr-{service}",
+                    "storefront",
+                    {job_ids[n]: build_outcome(n, updates[job_ids[n]].created_ms) for n in batch},
+                )
 
 
 async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: int, repetitions: int) -> float:
@@ -85,11 +96,24 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
     job_bytes = (redis.info("memory")["used_memory"] - empty_bytes) / job_count
     print(f"\n{job_count:,} {scenario.state} jobs of {scenario.services} service(s): {job_bytes:.0f} bytes per job")
     queries = (
-        "", "limit=1000", "service=ocr-0", *(f"state={state}" for state in JobState), "label=order=1000000",
-        "label=order=0", "label=tenant=customer-7", "since=10m",
+        "", "service=ocr-0", "state=running", "state=failed", "state=cancelled", "label=order=1000000",
+        "label=tenant=customer-7", "since=10m",
     )  # fmt: skip
     targets = (*(f"/v1/jobs?{query}" for query in queries), f"/v1/jobs/{job_ids[0][:12]}", f"/v1/jobs/{job_ids[0]}")
-    mesh = build_mesh(None, None, None, clock, store=RedisStore(RemoteRedis(url), "bench"))
+    targets += (
+        "/v1/job-counts",
+        "/v1/job-counts?label=tenant=customer-7",
+        "/v1/job-stats?since=1h",
+        "/v1/job-stats?since=7d",
+    )
+    store = RedisStore(RemoteRedis(url), "bench")
+    started_at, private_mb = time.perf_counter(), Host.rss_mb(os.getpid(), "RssAnon")
+    await store.refresh_job_summaries()
+    added_mb = Host.rss_mb(os.getpid(), "RssAnon") - private_mb
+    print(
+        f"{time.perf_counter() - started_at:7.3f} s and {added_mb:.0f} MB to summarize them when the control API starts"
+    )
+    mesh = build_mesh(None, RedisRegistry(RemoteRedis(url), "bench"), None, clock, store=store)
     control = ControlServer(mesh, dict, records_history=False)
     try:
         async with connected(await control.start(0)) as client:
@@ -122,13 +146,13 @@ def _get_cpu_seconds(redis: Redis) -> float:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--jobs", type=int, default=100_000)
+    parser.add_argument("--jobs", type=int, default=200_000)
     parser.add_argument("--times", type=int, default=5, help="number of requests per listing")
     options = parser.parse_args(arguments)
     with dedicated_redis() as server, Redis.from_url(url := server.new_database()) as redis:
         print(f"Redis {redis.info('server')['redis_version']}")
         slowest = max(uvloop.run(run_scenario(url, redis, each, options.jobs, options.times)) for each in SCENARIOS)
-    print(f"\nslowest listing: {slowest:.2f} s (goal {GOAL_SECONDS:g} s)")
+    print(f"\nslowest query: {slowest:.2f} s (goal {GOAL_SECONDS:g} s)")
     return 0 if slowest < GOAL_SECONDS else 1
 
 

@@ -28,7 +28,7 @@ from meshq.messaging.jobs.scheduler import Scheduler
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store.client import RedisStore
-from meshq.registry.redis.store.jobs import decode_job_record
+from meshq.registry.redis.store.job_layout import decode_job_record
 from meshq.sdk.asgi import is_wsgi
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh

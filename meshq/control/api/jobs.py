@@ -123,7 +123,7 @@ class JobStatsFilters(StrictModel):
 
 @operator_router.get("/v1/job-stats", response_model=models.JobStats)
 async def get_job_stats(filters: Annotated[JobStatsFilters, Query()], mesh: Mesh) -> Any:
-    """Return the counts, success rate, wait and duration of a period's jobs, by path. This scans the job history."""
+    """Return the counts, success rate, wait and duration of a period's jobs, by path."""
     snapshot = await mesh.registry_cache.fetch()
     now_ms = mesh.clock.mesh_ms()
     with as_problem_error(Code.BAD_REQUEST, "since"):

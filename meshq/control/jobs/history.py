@@ -7,6 +7,7 @@ see all of a service's queues, and so tell that no job without a record is waiti
 import asyncio
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from meshq.control.errors import UnavailableError
@@ -29,6 +30,7 @@ logger = logging.getLogger(__name__)
 
 TRIM_INTERVAL_SECONDS = 10.0
 """At 3,000 submissions a second, a backlog takes 3% of the default Redis in this time."""
+SUMMARY_INTERVAL_SECONDS = 5.0
 EPOCH_CHECK_SECONDS = 1.0
 CANCELLED_PARENTS_CHECK_SECONDS = 2.0
 
@@ -113,6 +115,14 @@ class JobHistoryTrimmer:
         # A service may have no job queue. The shared one tells that from a lost connection, which also lists none.
         counts = {stats.queue: stats.ready for stats in await self.broker.stats([topology.DELAY_QUEUES[0], *queues])}
         return not counts or any(counts.get(queue, 0) != 0 for queue in queues)
+
+
+async def keep_summaries_current(store: Store) -> None:
+    """Read the newly finished jobs ahead of the requests that search them. Never returns."""
+    while True:
+        with suppress(StoreUnavailableError):  # the requests report it
+            await store.refresh_job_summaries()
+        await asyncio.sleep(SUMMARY_INTERVAL_SECONDS)
 
 
 async def cancel_children_of_all_services(store: Store, registry_cache: RegistryCache, clock: Clock) -> None:

@@ -1,7 +1,4 @@
-"""Computes the statistics of the jobs that were created in a period, for `meshq stat` and the dashboard.
-
-They are computed from the job history on each request, so they cost nothing until someone reads them.
-"""
+"""Computes the statistics of the jobs that were created in a period, for `meshq stat` and the dashboard."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -10,17 +7,14 @@ from typing import Any
 from meshq.control.overview.stats import percentiles_as_json
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.diagnostics.findings import abbreviate_list
-from meshq.core.jobs.record import FINISHED_STATES, UNFINISHED_STATES, JobQuery, JobState, ScannedJobs
-from meshq.core.jobs.stats import JobStats, StatsByPattern
+from meshq.core.jobs.record import UNFINISHED_STATES, JobQuery, JobState
+from meshq.core.jobs.stats import JobStats, SampledJobs, StatsByPattern
 from meshq.core.names import format_service, service_as_fields
 from meshq.core.parsing.units import format_duration_ms
 from meshq.core.registry.views import format_unix_ms
 from meshq.interfaces import Store
 
-MAX_UNFINISHED_JOBS = 100_000
-"""The number that one request reads. It is separate, so that a backlog does not hide the jobs that have finished."""
-MAX_FINISHED_JOBS = 250_000
-"""The number that one request reads, which is more than the history normally has."""
+MAX_SCANNED_JOBS = 100_000
 
 _RETENTION_MS = round(RetentionLimits().finished_job_ttl * 1000)
 _UNITS_MS = (86_400_000, 3_600_000, 60_000)
@@ -46,17 +40,9 @@ async def compute_job_stats(
     """
     stats_by_service: defaultdict[str, StatsByPattern] = defaultdict(StatsByPattern)
     coverage = _Coverage(query.since_ms, now_ms, data_age_ms)
-    # Unfinished jobs come first. One that finishes meanwhile is then found twice, instead of not at all.
-    unfinished_hashes: set[int] = set()
-    for states, max_jobs in ((UNFINISHED_STATES, MAX_UNFINISHED_JOBS), (FINISHED_STATES, MAX_FINISHED_JOBS)):
-        async for page in store.scan_jobs(query._replace(states=states), now_ms, max_jobs):
-            coverage.add(page)
-            for job in page.jobs:
-                job_hash = hash((job.service, job.caller, job.id))
-                if major in (None, job.record.major) and job_hash not in unfinished_hashes:
-                    stats_by_service[job.service].add(job.record)
-                if not job.record.is_finished:
-                    unfinished_hashes.add(job_hash)
+    async for page in store.sample_jobs(query, now_ms, MAX_SCANNED_JOBS):
+        coverage.add(page)
+        stats_by_service[page.service].add(item for item in page.samples.items() if major in (None, item[0].major))
     return {
         "since": format_unix_ms(query.since_ms),
         "completeSince": format_unix_ms(coverage.complete_since_ms),
@@ -95,7 +81,7 @@ class _Coverage:
         self._gap_ends: defaultdict[str, dict[str, int]] = defaultdict(dict)
         """By reason and service, the creation time up to which jobs are missing."""
 
-    def add(self, page: ScannedJobs) -> None:
+    def add(self, page: SampledJobs) -> None:
         ends_by_reason = {_EVICTED: page.gaps.evicted_ms, _MISSED: page.gaps.missed_ms, _NOT_READ: page.unread_ms}
         for reason, end_ms in ends_by_reason.items():
             if end_ms and end_ms >= self._since_ms:

@@ -6,13 +6,17 @@ so patterns are inferred from the paths. A job that matches several counts for t
 
 import re
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple
 
-from meshq.core.jobs.paths import MAX_SEGMENTS, WILDCARD, matches_pattern, split_segments
-from meshq.core.jobs.record import JobRecord, JobState
+from msgspec import Struct
+
+from meshq.core.jobs.paths import MAX_PATH_LENGTH, MAX_SEGMENTS, WILDCARD, matches_pattern, split_segments
+from meshq.core.jobs.record import HistoryGaps, JobRecord, JobState
 from meshq.core.jobs.timeline import AttemptOutcome, has_omitted_attempts, list_attempts
-from meshq.core.registry.request_stats import Histogram, add_sample
+from meshq.core.registry.request_stats import Histogram, find_bucket
 
 MAX_TRACKED_PATTERNS = 250
 MAX_BUSY_PATTERNS = 30
@@ -37,6 +41,43 @@ Pattern = tuple[str, ...]
 """The segments of a pattern. It is empty if the path is unknown."""
 
 
+class JobSample(Struct, frozen=True, eq=False, gc=False):
+    """What the statistics need of a job. Similar jobs usually share one object, so that they are quick to count."""
+
+    state: JobState
+    is_child: bool
+    major: int
+    pattern: Pattern
+    wait_bucket: int | None
+    duration_bucket: int | None
+
+
+class SampledJobs(NamedTuple):
+    """One page of `Store.sample_jobs`, from one of a service's histories."""
+
+    service: str
+    samples: Counter[JobSample]
+    gaps: HistoryGaps
+    unread_ms: int = 0
+    """The creation time up to which the history's jobs were left out, because there are too many; or 0."""
+
+
+_share_sample = lru_cache(maxsize=50_000)(JobSample)
+
+
+def sample_job(record: JobRecord) -> JobSample:
+    wait_bucket = duration_bucket = None
+    if attempts := list_attempts(record, now_ms=record.started_ms):  # the length of a running attempt is not needed
+        first, last = attempts[0], attempts[-1]
+        if first.number == 1 and not has_omitted_attempts(record):
+            wait_bucket = find_bucket((first.started_ms - first.ready_ms) / 1000)
+        # A job can also fail between two attempts, for example at its deadline.
+        if record.is_finished and last.number and last.outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED):
+            duration_bucket = find_bucket((last.ended_ms - last.started_ms) / 1000)
+    pattern = to_pattern(record.path[:MAX_PATH_LENGTH])
+    return _share_sample(record.state, bool(record.parent), record.major, pattern, wait_bucket, duration_bucket)
+
+
 @dataclass(slots=True)
 class JobStats:
     """The statistics of some jobs. Each job counts once, however many attempts it has had."""
@@ -45,18 +86,12 @@ class JobStats:
     wait: Histogram = field(default_factory=dict)
     duration: Histogram = field(default_factory=dict)
 
-    def add(self, record: JobRecord) -> None:
-        self.states[record.state] += 1
-        attempts = list_attempts(record, now_ms=record.started_ms)  # the length of a running attempt is not needed
-        if not attempts:
-            return
-        first = attempts[0]
-        if first.number == 1 and not has_omitted_attempts(record):
-            add_sample(self.wait, (first.started_ms - first.ready_ms) / 1000)
-        # A job can also fail between two attempts, for example at its deadline.
-        last = attempts[-1]
-        if record.is_finished and last.number and last.outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED):
-            add_sample(self.duration, (last.ended_ms - last.started_ms) / 1000)
+    def add(self, sample: JobSample, count: int) -> None:
+        self.states[sample.state] += count
+        if sample.wait_bucket is not None:
+            self.wait[sample.wait_bucket] = self.wait.get(sample.wait_bucket, 0) + count
+        if sample.duration_bucket is not None:
+            self.duration[sample.duration_bucket] = self.duration.get(sample.duration_bucket, 0) + count
 
     def merge(self, other: JobStats) -> None:
         self.states.update(other.states)
@@ -81,9 +116,13 @@ class StatsByPattern:
         self._variable_after: set[Pattern] = set()
         """The prefixes whose next segment has had too many values."""
 
-    def add(self, record: JobRecord) -> None:
-        self._stats[self._generalize(to_pattern(record.path))].add(record)
-        self._shrink_to(MAX_TRACKED_PATTERNS)
+    def add(self, samples: Iterable[tuple[JobSample, int]]) -> None:
+        """Add samples, each with its number of jobs."""
+        for sample, count in samples:
+            stats = self._stats.get(sample.pattern) or self._stats[self._generalize(sample.pattern)]
+            stats.add(sample, count)
+            if len(self._stats) > MAX_TRACKED_PATTERNS:
+                self._shrink_to(MAX_TRACKED_PATTERNS)
 
     def list_busiest_first(self) -> list[PatternStats]:
         """Return the statistics of each pattern. Rare patterns are merged if there are many."""

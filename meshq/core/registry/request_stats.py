@@ -45,10 +45,14 @@ Histogram = dict[Annotated[int, Meta(ge=0, le=MAX_BUCKET)], Count]
 """Maps a bucket number to its count. Bucket n ends at `MIN_LATENCY_SECONDS * 2 ** (n / BUCKETS_PER_DOUBLING)`."""
 
 
+def find_bucket(seconds: float) -> int:
+    bucket = ceil(log2(seconds / MIN_LATENCY_SECONDS) * BUCKETS_PER_DOUBLING) if seconds > MIN_LATENCY_SECONDS else 0
+    return min(bucket, MAX_BUCKET)
+
+
 def add_sample(histogram: Histogram, seconds: float) -> None:
     """Count one duration in its bucket."""
-    bucket = ceil(log2(seconds / MIN_LATENCY_SECONDS) * BUCKETS_PER_DOUBLING) if seconds > MIN_LATENCY_SECONDS else 0
-    bucket = min(bucket, MAX_BUCKET)
+    bucket = find_bucket(seconds)
     histogram[bucket] = histogram.get(bucket, 0) + 1
 
 

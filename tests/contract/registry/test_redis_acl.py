@@ -207,9 +207,9 @@ async def test_operator_scans_the_histories_of_other_services(users: ServiceUser
         await control.snapshot()  # loads the functions
         await shop.update_jobs("orders", "shop", {"a": Accept()})
 
-        pages = operators_store.scan_jobs(JobQuery(), now_ms=0, max_jobs=9)
+        pages = operators_store.sample_jobs(JobQuery(), now_ms=0, max_jobs=9)
 
-        assert [job.id async for page in pages for job in page.jobs] == ["a"]
+        assert [page.service async for page in pages if page.samples] == ["orders"]
 
 
 async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(users: ServiceUsers) -> None:

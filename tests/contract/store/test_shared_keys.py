@@ -36,7 +36,7 @@ async def check_store(store: Store, name: str) -> None:
         await store.get_job("orders", "shop", "job")
     await store.list_jobs(JobQuery(), now_ms=0)
     await store.count_jobs(JobQuery(), now_ms=0)
-    _ = [page async for page in store.scan_jobs(JobQuery(), now_ms=0, max_jobs=1)]
+    _ = [page async for page in store.sample_jobs(JobQuery(), now_ms=0, max_jobs=1)]
     assert await reserve(store, "orders", "shop", 6)
     await finish_job(store, f"finished {name}", b"result")
     await store.trim_histories()

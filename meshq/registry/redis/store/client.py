@@ -61,10 +61,10 @@ from meshq.core.jobs.record import (
     JobState,
     ListedJob,
     MissedJobs,
-    ScannedJobs,
     WaitingJobs,
 )
 from meshq.core.jobs.result_room import BlockedParent, LinePlace, ResultClass, Room
+from meshq.core.jobs.stats import SampledJobs
 from meshq.core.jobs.updates import JobReply, JobUpdate
 from meshq.core.jobs.values import MAX_TIMER_SECONDS, MAX_VALUES_BYTES, ValuesCommand, ValuesReply, ValuesStatus
 from meshq.interfaces import KeyLookup, KeyState, StoreDataError, StoreFullError, StoreUnavailableError
@@ -72,9 +72,10 @@ from meshq.registry.redis.client.batching import RedisBatcher
 from meshq.registry.redis.client.connection import ClusterConnection, RedisCommand, RedisEndpoint, limit_call
 from meshq.registry.redis.client.errors import REDIS_ERRORS
 from meshq.registry.redis.scripts import MAX_BLOCKING_READ_SECONDS
+from meshq.registry.redis.store.job_layout import QUOTA_HASH_TAG
 from meshq.registry.redis.store.job_output import RedisJobOutput
 from meshq.registry.redis.store.job_prelude import MAX_CHANGE_ENTRIES
-from meshq.registry.redis.store.jobs import QUOTA_HASH_TAG, RedisJobHistory
+from meshq.registry.redis.store.jobs import RedisJobHistory
 from meshq.registry.redis.store.result_quota import RedisResultQuota
 
 logger = logging.getLogger(__name__)
@@ -288,16 +289,19 @@ class RedisStore:
         return await self.jobs.get(service, caller, job_id)
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
-        return await self.jobs.search(query, now_ms)
+        return await self.jobs.search.list_jobs(query, now_ms)
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
-        return await self.jobs.count(query, now_ms)
+        return await self.jobs.search.count(query, now_ms)
 
-    def scan_jobs(self, query: JobQuery, now_ms: int, max_jobs: int) -> AsyncIterator[ScannedJobs]:
-        return self.jobs.scan_in_turns(query, now_ms, max_jobs)
+    def sample_jobs(self, query: JobQuery, now_ms: int, max_jobs: int) -> AsyncIterator[SampledJobs]:
+        return self.jobs.search.sample(query, now_ms, max_jobs)
+
+    async def refresh_job_summaries(self) -> None:
+        await self.jobs.search.refresh_summaries()
 
     async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
-        return await self.jobs.count_waiting(query, now_ms)
+        return await self.jobs.search.count_waiting(query, now_ms)
 
     async def find_job(self, job_id: str) -> ListedJob | None:
         return await self.jobs.find(job_id)

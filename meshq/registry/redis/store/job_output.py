@@ -14,8 +14,9 @@ from meshq.core.jobs.output import RESET_ALL_JSON, AppendOutcome, OutputBatch, O
 from meshq.core.jobs.record import get_change_tag
 from meshq.interfaces import StoreDataError, StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
+from meshq.registry.redis.store.job_layout import QUOTA_HASH_TAG, FunctionCaller
 from meshq.registry.redis.store.job_prelude import OUTPUT_SUFFIX
-from meshq.registry.redis.store.jobs import QUOTA_HASH_TAG, FunctionCaller, RedisJobHistory
+from meshq.registry.redis.store.jobs import RedisJobHistory
 
 SHARED_READ_BYTES = 4 * 1024
 """What one read may add to a shared round trip, in which all of a sidecar's event streams can take part."""

@@ -54,7 +54,8 @@ JOB_SCRIPT_PARTS = {
         "unreadable",
     ),
     "trim_jobs": ("decode", "record", "history"),
-    "scan_jobs": ("decode",),
+    "scan_jobs": ("decode", "read"),
+    "read_jobs": ("decode", "read"),
     "append_job_output": ("decode", "output"),
     "read_job_output": ("output",),
 }
@@ -64,6 +65,8 @@ RESULT_SUFFIX = ":result"
 OUTPUT_SUFFIX = ":output"
 MAX_CHANGE_ENTRIES = 256
 """The length of a history's stream of changes. An entry covers one batch of writes, so this lasts about 1 s under load."""
+CHANGES_TTL_MS = 60_000
+"""How long such a stream outlasts its latest entry. A waiter has polled long before."""
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path", "reason")
 RECORD_HEADER = 0xDC
 """The first byte of a MessagePack array with 16 or more items. Two bytes with its length follow."""
@@ -111,6 +114,7 @@ def build_job_script(source: str) -> str:
     constants = {name.upper(): index for index, name in enumerate(fields, start=1)} | {
         "ARRIVAL_MS": ARRIVAL_MS,
         "CANCELLED_BY_CALLER": json.dumps(CANCELLED_BY_CALLER),
+        "CHANGES_TTL_MS": json.dumps(str(CHANGES_TTL_MS)),
         "CHANGE_TAG_LENGTH": CHANGE_TAG_LENGTH,
         "MAX_CHANGE_ENTRIES": MAX_CHANGE_ENTRIES,
         "CLOCK_TOLERANCE_MS": CLOCK_TOLERANCE_MS,

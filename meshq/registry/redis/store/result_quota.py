@@ -27,7 +27,7 @@ from meshq.core.jobs.result_room import (
 from meshq.core.jobs.updates import Discard, JobReply, JobUpdate, Keep
 from meshq.interfaces import StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
-from meshq.registry.redis.store.jobs import QUOTA_HASH_TAG
+from meshq.registry.redis.store.job_layout import QUOTA_HASH_TAG
 
 MAX_CREDIT_BYTES = 64 * 1024
 CREDIT_SECONDS = 60.0

@@ -11,7 +11,7 @@ from meshq.control.api.authorization import ApiAccessRules
 from meshq.control.jobs import stats as job_stats
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.record import JobRecord, JobState
-from meshq.core.jobs.stats import JobStats, StatsByPattern
+from meshq.core.jobs.stats import JobStats, StatsByPattern, sample_job
 from meshq.core.jobs.updates import Accept, Report
 from meshq.core.protocol import dead_letters
 from tests.support.harness import Harness
@@ -32,8 +32,7 @@ async def add_succeeded_job(harness: Harness, service: str = "ocr", major: int =
 
 def count_by_pattern(paths: Iterable[str]) -> dict[str, int]:
     groups = StatsByPattern()
-    for path in paths:
-        groups.add(JobRecord(path=path))
+    groups.add((sample_job(JobRecord(path=path)), 1) for path in paths)
     return {pattern: stats.states.total() for pattern, _, stats in groups.list_busiest_first()}
 
 
@@ -108,7 +107,7 @@ async def test_statistics_report_a_history_that_covers_less_than_the_period(harn
 async def test_backlog_beyond_the_scan_limit_is_reported_and_hides_no_finished_job(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_stats, "MAX_UNFINISHED_JOBS", 1000)
+    monkeypatch.setattr(job_stats, "MAX_SCANNED_JOBS", 1000)
     await add_succeeded_job(harness)
     backlog = {f"j{number}": Accept(created_ms=harness.now_ms, path="/scan") for number in range(1001)}
     await harness.store.update_jobs("ocr", "shop", backlog)
@@ -139,7 +138,7 @@ def test_job_that_has_crashed_its_instances_has_no_duration() -> None:
         started_ms=70_000, acquired_ms=70_000, finished_ms=70_001,
     )  # fmt: skip
 
-    stats.add(record)
+    stats.add(sample_job(record), count=1)
 
     assert (sum(stats.wait.values()), stats.duration) == (1, {})
 

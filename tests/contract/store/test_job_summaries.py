@@ -1,0 +1,73 @@
+"""Searches that use summaries give the same answers as scans, whatever has happened to the jobs in between."""
+
+import random
+from collections import Counter
+
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.jobs.record import JobQuery, JobState
+from meshq.core.jobs.updates import Accept, Report
+from tests.contract.store.backends import StoreBackend
+
+NOW_MS = 4_000_000_000_000
+QUERIES = (
+    JobQuery(),
+    JobQuery(labels={"tenant": "1"}),
+    JobQuery(labels={"tenant": "1", "size": "0"}, since_ms=300),
+    JobQuery(states=frozenset({JobState.FAILED})),
+    JobQuery(is_child=True, before="0000000000400"),
+    JobQuery(id_prefix="j12"),
+)
+
+
+def accept(number, replays=0):
+    labels = f",tenant={number % 3},size={number % 2},"
+    return Accept(created_ms=1 + number // 2, labels=labels, replays=replays, parent="" if number % 7 else "p")
+
+
+def finish(number, state, replays=0):
+    return Report(state=state, overrides_lease=True, created_ms=1 + number // 2, replays=replays)
+
+
+async def write(store, updates):
+    await store.update_jobs("ocr", "front", {f"j{number}": update for number, update in updates.items()})
+
+
+async def check(summarizer, scanner):
+    for query in QUERIES:
+        listing = await scanner.list_jobs(query._replace(limit=2000), NOW_MS)
+        assert (await summarizer.list_jobs(query._replace(limit=9), NOW_MS)).jobs == listing.jobs[:9]
+        if query in QUERIES[:3]:
+            counts = Counter(await summarizer.count_jobs(query, NOW_MS))
+            assert counts == Counter(job.record.state for job in listing.jobs)
+    pages = [page async for page in summarizer.sample_jobs(JobQuery(), NOW_MS, max_jobs=2000)]
+    sampled = Counter(sample.state for page in pages for sample in page.samples.elements())
+    assert sampled == Counter(await summarizer.count_jobs(JobQuery(), NOW_MS))
+
+
+async def test_summary_follows_late_finishers_evictions_and_replays(stores: StoreBackend):
+    stores.retention = RetentionLimits(max_finished_jobs=0, min_finished_jobs=600)
+    writer, summarizer = await stores.connect(), await stores.connect()
+    rng = random.Random(1)
+    numbers = sorted(range(900), key=lambda number: number + 500 * rng.random())
+    failed = []
+    for start in range(0, 900, 300):
+        batch = numbers[start : start + 300]
+        await write(writer, {number: accept(number) for number in batch})
+        await summarizer.refresh_job_summaries()
+        replayed, failed = failed, batch[::10]
+        await write(writer, {number: accept(number, replays=1) for number in replayed})
+        await write(writer, {number: finish(number, JobState.SUCCEEDED, replays=1) for number in replayed[1:]})
+        await write(writer, {n: finish(n, JobState.FAILED if n in failed else JobState.SUCCEEDED) for n in batch[:-3]})
+
+        await check(summarizer, writer)
+
+
+async def test_replay_that_succeeds_between_two_searches_changes_the_counts(stores: StoreBackend):
+    store = await stores.connect()
+    await write(store, {1: finish(1, JobState.FAILED)})
+    assert (await store.count_jobs(JobQuery(), NOW_MS))[JobState.FAILED] == 1
+
+    await write(store, {1: accept(1, replays=1)})
+    await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
+
+    assert +Counter(await store.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 1}
