@@ -54,8 +54,9 @@ class EmbeddedRedis:
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         name, *args = commands[0].args
-        if name == "XREAD":  # always sent alone, because it blocks
-            return [await self._read_stream(*args)]
+        if name == "XREAD":  # it blocks, and is always the first
+            streams = await self._read_stream(*args)
+            return [streams, *await self.execute(commands[1:])] if commands[1:] else [streams]
         self.keyspace.set_time(self._clock.mesh_ms())
         change_count = 0 if self._file is None else self._file.change_count
         replies = [self._run_command(command.args) for command in commands]

@@ -22,7 +22,7 @@ from msgspec import Struct
 from redis.exceptions import OutOfMemoryError
 
 from meshq.interfaces import StoreDataError, StoreFullError, StoreUnavailableError
-from meshq.registry.redis.client.connection import RedisCommand, RedisEndpoint, limit_call
+from meshq.registry.redis.client.connection import ClusterConnection, RedisCommand, RedisEndpoint, limit_call
 from meshq.registry.redis.client.errors import REDIS_ERRORS, is_data_error
 from meshq.registry.redis.client.memory_warnings import find_memory_warnings
 from meshq.registry.redis.scripts import CALL_TIMEOUT_SECONDS, FunctionCall, call_functions
@@ -70,6 +70,7 @@ class RedisBatcher:
         self._ping_timeout = max(self._round_trip_timeout, CALL_TIMEOUT_SECONDS)
         """No call waits for a ping. It reconnects, which with Sentinel takes two DNS lookups and TLS handshakes."""
         self._connection = endpoint.connect(self._ping_timeout, single_connection=True)
+        self.keeps_order_across_slots = not isinstance(self._connection, ClusterConnection)
         self._pending_calls: list[_PendingCall] = []
         self._pending_bytes = 0
         self._is_flushing = False

@@ -69,12 +69,10 @@ from meshq.core.jobs.updates import JobReply, JobUpdate
 from meshq.core.jobs.values import MAX_TIMER_SECONDS, MAX_VALUES_BYTES, ValuesCommand, ValuesReply, ValuesStatus
 from meshq.interfaces import KeyLookup, KeyState, StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.client.batching import RedisBatcher
-from meshq.registry.redis.client.connection import ClusterConnection, RedisCommand, RedisEndpoint, limit_call
-from meshq.registry.redis.client.errors import REDIS_ERRORS
-from meshq.registry.redis.scripts import MAX_BLOCKING_READ_SECONDS
+from meshq.registry.redis.client.connection import RedisEndpoint
+from meshq.registry.redis.store.job_changes import RedisJobChanges
 from meshq.registry.redis.store.job_layout import QUOTA_HASH_TAG
 from meshq.registry.redis.store.job_output import RedisJobOutput
-from meshq.registry.redis.store.job_prelude import MAX_CHANGE_ENTRIES
 from meshq.registry.redis.store.jobs import RedisJobHistory
 from meshq.registry.redis.store.result_quota import RedisResultQuota
 
@@ -114,11 +112,8 @@ class RedisStore:
     ) -> None:
         self._batcher = RedisBatcher(endpoint, timeout)
         self._large_value_batcher = RedisBatcher(endpoint, timeout * LARGE_VALUE_TIMEOUT_FACTOR)
-        self._endpoint = endpoint
-        self._timeout = timeout
-        self._blocking_connection = endpoint.connect(timeout)
         self._large_value_lock = asyncio.Lock()
-        self._can_pipeline_completion = not isinstance(self._blocking_connection, ClusterConnection)
+        self._can_pipeline_completion = self._batcher.keeps_order_across_slots
         """Whether a key's completion may share a round trip with its response. A cluster would not keep their order.
 
         Such a completion cannot be merged with others, so only one at a time does this.
@@ -127,6 +122,7 @@ class RedisStore:
         self._retention_limits = retention or RetentionLimits()
         self._results = RedisResultQuota(self._batcher, self._key_prefix, self._retention_limits)
         self.jobs = RedisJobHistory(self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits)
+        self._changes = RedisJobChanges(endpoint, timeout, self.jobs)
         self._output = RedisJobOutput(
             self._batcher, self._call_for_large_value, self.jobs, self._key_prefix, self._retention_limits
         )
@@ -138,7 +134,7 @@ class RedisStore:
     async def close(self) -> None:
         await self._batcher.close()
         await self._large_value_batcher.close()
-        await self._blocking_connection.close()
+        await self._changes.close()
 
     async def acquire_key(
         self, key: IdempotencyKey, owner: str, lease_seconds: float, stale_seconds: float = 0.0
@@ -318,24 +314,10 @@ class RedisStore:
     async def close_gap(self, missed: MissedJobs) -> None:
         await self.jobs.close_gap(missed)
 
-    async def wait_for_job_changes(self, service: str, caller: str, cursor: str, *, outcomes_only: bool) -> JobChanges:
-        key = self.jobs.get_changes_key(service, caller, outcomes_only=outcomes_only)
-        block_ms = _to_ms(MAX_BLOCKING_READ_SECONDS)
-        args = ("XREAD", "COUNT", MAX_CHANGE_ENTRIES, "BLOCK", block_ms, "STREAMS", key, cursor or "0-0")
-        timeout = MAX_BLOCKING_READ_SECONDS + self._timeout
-        try:
-            async with limit_call(self._endpoint, timeout):
-                (streams,) = await self._blocking_connection.execute([RedisCommand(key, args)])
-            if isinstance(streams, Exception):
-                raise streams
-        except REDIS_ERRORS as error:
-            raise StoreUnavailableError(self._endpoint.describe_error(error, timeout)) from error
-        tags: list[str] = []
-        for _, entries in streams or ():
-            for entry_id, fields in entries:
-                tags += fields.get(b"tags", b"").decode("latin-1").split()
-                cursor = entry_id.decode()
-        return JobChanges(tags, cursor)
+    async def wait_for_job_changes(
+        self, service: str, caller: str, cursor: str, *, outcomes_only: bool, awaited_id: str = ""
+    ) -> JobChanges:
+        return await self._changes.wait(service, caller, cursor, outcomes_only=outcomes_only, awaited_id=awaited_id)
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
         return await self.jobs.pop_cancelled_parents(service, max_count)

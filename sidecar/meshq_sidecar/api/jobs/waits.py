@@ -110,7 +110,12 @@ class JobWaits:
                 if remaining_seconds <= 0:
                     break
                 await self._wait_for_change(request, job, listener, remaining_seconds)
-                job = await self._read(request)
+                # Without a record, the job's acceptance may still be unwritten, and an outcome be that of earlier work.
+                if listener.finished is not None and job.record is not None:
+                    job = self._jobs.note_finished(job, *listener.finished)
+                else:
+                    job = await self._read(request)
+                listener.finished = None
         awaited = self._find_awaited(request)
         if awaited is None or not awaited.handler.is_waiting or (request.keeps_waiting and _is_pending(job)):
             return job
@@ -156,7 +161,9 @@ class JobWaits:
         with self._notifications.listen(job_id, wants_progress=False) as listener:
             while True:
                 await self._notifications.wait(listener, callee, POLL_SECONDS)
-                if await self._jobs.is_cancelled(job_id, callee):
+                finished, listener.finished = listener.finished, None
+                may_be_cancelled = finished is None or finished[0].is_cancelled
+                if may_be_cancelled and await self._jobs.is_cancelled(job_id, callee):
                     return
 
     async def try_end_wait(self, request: JobRead) -> bool:
