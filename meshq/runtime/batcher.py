@@ -120,6 +120,7 @@ class BatchedOperation[KeyT, ItemT, ResultT]:
 
     async def _send_all(self, destination: KeyT) -> None:
         while entries := self._unsent[destination]:
+            await asyncio.sleep(0)  # the tasks that the submitters have woken can then join this batch
             self._unsent[destination] = []
             batches = split_into_batches(entries, lambda entry: entry.size_bytes, self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]

@@ -110,6 +110,8 @@ class RedisJobSearch:
             summaries = {}
             if index_kind == "finished" and JobSummary.can_answer(query):
                 summaries = await self._summaries.update(filter(self._summaries.has, histories))
+                # Once the most recent histories have filled the page, the others need no read.
+                histories.sort(key=lambda name: summaries[name].cursors[-1:] if name in summaries else [], reverse=True)
             for history in histories:
                 try:
                     matches, history_gaps = await self._search(

@@ -8,7 +8,7 @@ Quick mails say nothing about exports, so a success counts only for its *kind*: 
 without such evidence shares one slot.
 """
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 
 from meshq.interfaces import Clock
@@ -41,10 +41,11 @@ class DefaultJobLimit:
 
     def build_filter(self, running_kinds: Iterable[str]) -> Callable[[str], bool]:
         """Return a function that tells whether a message of some kind may start beside the running ones."""
-        spare = Counter(self._count_successes())
-        spare.subtract(running_kinds)
-        is_shared_slot_free = all(count >= 0 for count in spare.values())
-        return lambda kind: is_shared_slot_free or spare[kind] > 0
+        spare = self._count_successes()
+        for kind in running_kinds:
+            spare[kind] = spare.get(kind, 0) - 1
+        is_shared_slot_free = min(spare.values(), default=0) >= 0
+        return lambda kind: is_shared_slot_free or spare.get(kind, 0) > 0
 
     def _count_successes(self) -> dict[str, int]:
         cutoff = self._clock.monotonic() - COMPLETION_WINDOW_SECONDS
