@@ -103,7 +103,7 @@ async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> 
 
 @operator_router.get("/v1/job-counts", responses=error_responses(404))
 async def count_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> dict[str, int]:
-    """Return the number of jobs in each state. This scans the job history."""
+    """Return the number of jobs in each state."""
     counts = await mesh.job_admin.get_store().count_jobs(await _build_query(filters, mesh), mesh.clock.mesh_ms())
     return {state.value: count for state, count in counts.items()}
 
@@ -158,7 +158,7 @@ async def _build_selection(filters: JobSelection, mesh: Mesh) -> JobQuery:
 
 @operator_router.get("/v1/job-cancellation", response_model=models.JobCancellation, responses=error_responses(404))
 async def preview_job_cancellation(filters: Annotated[JobSelection, Query()], mesh: Mesh) -> Any:
-    """Count the jobs that a cancellation with these filters would affect. This scans the job history."""
+    """Count the jobs that a cancellation with these filters would affect."""
     return await mesh.job_admin.cancel_matching(await _build_selection(filters, mesh), dry_run=True)
 
 

@@ -3,10 +3,16 @@
 import random
 from collections import Counter
 
+import pytest
+from redis import Redis
+
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Report
+from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.registry.redis.store.client import RedisStore
 from tests.contract.store.backends import StoreBackend
+from tests.support.servers.find import dedicated_redis
 
 NOW_MS = 4_000_000_000_000
 QUERIES = (
@@ -71,3 +77,39 @@ async def test_replay_that_succeeds_between_two_searches_changes_the_counts(stor
     await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
 
     assert +Counter(await store.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 1}
+
+
+async def test_old_job_that_takes_the_place_of_an_evicted_one_is_found(stores: StoreBackend):
+    stores.retention = RetentionLimits(max_finished_jobs=0, min_finished_jobs=3)
+    store = await stores.connect()
+    await write(store, {10: finish(10, JobState.SUCCEEDED), 20: finish(20, JobState.SUCCEEDED)})
+    await write(store, {30: finish(30, JobState.SUCCEEDED)})
+    await store.refresh_job_summaries()
+
+    await write(store, {40: finish(40, JobState.FAILED)})
+    await write(store, {40: accept(40, replays=1)})
+    await write(store, {2: finish(2, JobState.FAILED)})
+
+    listing = await store.list_jobs(JobQuery(states=frozenset({JobState.FAILED})), NOW_MS)
+    assert [job.id for job in listing.jobs] == ["j2"]
+
+
+@pytest.mark.redis
+@pytest.mark.long
+async def test_writes_that_a_failover_has_undone_leave_the_counts():
+    with dedicated_redis() as server, Redis.from_url(server.url) as admin:
+        store = RedisStore(RemoteRedis(server.url), "default")
+        await write(store, {1: finish(1, JobState.FAILED)})
+        replicated = {key: admin.dump(key) for key in admin.keys()}
+        await write(store, {1: accept(1, replays=1)})
+        await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
+        await store.refresh_job_summaries()
+
+        admin.flushall()
+        for key, value in replicated.items():
+            admin.restore(key, 0, value)
+        admin.replicaof("127.0.0.1", admin.config_get("port")["port"])
+        admin.replicaof("NO", "ONE")
+
+        assert +Counter(await store.count_jobs(JobQuery(), NOW_MS)) == {JobState.FAILED: 1}
+        await store.close()

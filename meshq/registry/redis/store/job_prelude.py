@@ -65,6 +65,8 @@ RESULT_SUFFIX = ":result"
 OUTPUT_SUFFIX = ":output"
 MAX_CHANGE_ENTRIES = 256
 """The length of a history's stream of changes. An entry covers one batch of writes, so this lasts about 1 s under load."""
+MAX_REVISIONS = 10_000
+"""The length of its stream of revisions, which is read only every few seconds."""
 CHANGES_TTL_MS = 60_000
 """How long such a stream outlasts its latest entry. A waiter has polled long before."""
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path", "reason")
@@ -126,6 +128,7 @@ def build_job_script(source: str) -> str:
         "MAX_MISSES": MAX_MISSES,
         "MAX_OUTPUT_BYTES": MAX_OUTPUT_BYTES,
         "MAX_PAST_ATTEMPTS_BYTES": MAX_PAST_ATTEMPTS_BYTES,
+        "MAX_REVISIONS": MAX_REVISIONS,
         "MAX_REORDER_MS": MAX_REORDER_MS,
         "MIN_RECORD_FIELDS": MIN_RECORD_FIELDS,
         "NO_MAJOR": NO_MAJOR,

@@ -6,6 +6,8 @@ that finish, so the summary is compared with the index itself:
 1. Jobs before the index's first one have been evicted.
 2. Jobs in the stream of revisions have changed since they finished, for example by a replay, and are forgotten.
 3. The index now has every job of the summary. So a block of jobs needs reading only if the index counts more in its range.
+
+A failover can undo writes, so another server's data is summarized anew.
 """
 
 import asyncio
@@ -23,17 +25,18 @@ from meshq.core.jobs.stats import JobSample, sample_job
 from meshq.interfaces import StoreDataError
 from meshq.registry.redis.client.batching import RedisBatcher
 from meshq.registry.redis.store.job_layout import FunctionCaller, HistoryKeys, decode_listed_record
-from meshq.registry.redis.store.job_prelude import CHANGES_TTL_MS, MAX_CHANGE_ENTRIES
+from meshq.registry.redis.store.job_prelude import CHANGES_TTL_MS, MAX_REVISIONS
 
 MAX_SUMMARIZED_JOBS = 400_000
 """Twice the usual number of finished jobs, in about 80 MB. The histories that do not fit are scanned."""
 BLOCK_SIZE = 256
 PAGE_SIZE = 1000
-REFRESHES_PER_REREAD = 120
-"""Each refresh reads this fraction of the blocks anew. That finds expired records, and an older release's revisions."""
+REFRESHES_PER_REREAD = 30
+"""Each refresh reads this fraction of the blocks anew, to find the changes that leave no trace, such as an expiry."""
 MAX_AGE_SECONDS = 0.75 * CHANGES_TTL_MS / 1000
 """An older summary is discarded, because revisions may have expired unread."""
 
+_START_OF_STREAM = b"0-0"
 _Row = tuple[bytes, bytes, JobSample | None]
 
 
@@ -111,7 +114,8 @@ class _Followed:
     summary: JobSummary | None = None
     job_count: int = 0
     """Its share of `MAX_SUMMARIZED_JOBS`."""
-    revision_id: bytes = b"0-0"
+    server_id: bytes | None = None
+    revision_id: bytes = _START_OF_STREAM
     checked_at: float = -inf
     """In the event loop's time."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -156,22 +160,27 @@ class JobSummaries:
         """Raises `ValueError` if the history is too large, or has invalid data."""
         checked_at = asyncio.get_running_loop().time()
         keys = self._keys.list_for(history, "finished", "gaps", "revisions")
-        args = (followed.revision_id, MAX_CHANGE_ENTRIES)
-        ((count, first, last, gap_times, revisions),) = await self._batcher.call(
-            "check_finished_jobs", history, keys, args
-        )
+        args = (followed.revision_id, MAX_REVISIONS)
+        (reply,) = await self._batcher.call("check_finished_jobs", history, keys, args)
+        count, first, last, gap_times, revisions, server_id = reply
+        if server_id != followed.server_id:
+            followed.summary, followed.server_id, followed.revision_id = None, server_id, _START_OF_STREAM
+        evicted_ms, missed_ms = map(int, gap_times)
         if count > followed.job_count:
             other_count = sum(other.job_count for other in self._followed.values() if other is not followed)
             if count + other_count > MAX_SUMMARIZED_JOBS:
                 raise ValueError("there are too many jobs to summarize")
         followed.job_count = count
         summary = followed.summary
-        if summary is None or not count or _is_too_old(followed) or len(revisions) == MAX_CHANGE_ENTRIES:
+        if summary is None or not count or _is_too_old(followed) or len(revisions) == MAX_REVISIONS:
             summary = JobSummary()
         is_rereading = reread_block is not None and reread_block * BLOCK_SIZE < count
         is_same = len(summary.cursors) == count and summary.cursors[:1] + summary.cursors[-1:] == [first, last]
         if count and (revisions or is_rereading or not is_same):
             summary = summary.copy_from(first)
+            if summary.cursors[:1] != [first]:  # an old job has finished, and hides where the evictions have ended
+                evicted_rows = summary.find_range(b"", format_cursor_time(evicted_ms + 1).encode())
+                summary.set_rows(slice(evicted_rows.stop + BLOCK_SIZE), ())
             for created_ms in {int(word) for _, (_, words) in revisions for word in words.split()}:
                 bounds = (format_cursor_time(ms).encode() for ms in (created_ms, created_ms + 1))
                 summary.set_rows(summary.find_range(*bounds), ())
@@ -179,7 +188,6 @@ class JobSummaries:
                 for start in range(reread_block * BLOCK_SIZE, count, REFRESHES_PER_REREAD * BLOCK_SIZE):
                     summary.set_rows(slice(start, start + BLOCK_SIZE), ())
             await self._read_missing(history, summary, last)
-        evicted_ms, missed_ms = map(int, gap_times)
         summary.gaps = HistoryGaps(evicted_ms, missed_ms)
         followed.summary, followed.checked_at = summary, checked_at
         followed.revision_id = revisions[-1][0] if revisions else followed.revision_id
