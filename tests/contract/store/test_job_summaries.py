@@ -100,7 +100,7 @@ async def test_writes_that_a_failover_has_undone_leave_the_counts():
     with dedicated_redis() as server, Redis.from_url(server.url) as admin:
         store = RedisStore(RemoteRedis(server.url), "default")
         await write(store, {1: finish(1, JobState.FAILED)})
-        replicated = {key: admin.dump(key) for key in admin.keys()}
+        replicated = {key: admin.dump(key) for key in admin.scan_iter()}
         await write(store, {1: accept(1, replays=1)})
         await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
         await store.refresh_job_summaries()
