@@ -53,6 +53,7 @@ class _PendingCall(Struct, kw_only=True, eq=False):
     item_count: int
     keys: Sequence[str]
     args: Sequence[Any]
+    after_key: str
     reply_future: asyncio.Future[list[Any]]
 
 
@@ -108,7 +109,14 @@ class RedisBatcher:
         await self._connection.close()
 
     def call(
-        self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any] = (), item_count: int = 1
+        self,
+        script: str,
+        hash_tag: str,
+        keys: Sequence[str],
+        args: Sequence[Any] = (),
+        item_count: int = 1,
+        *,
+        after_key: str = "",
     ) -> asyncio.Future[list[Any]]:
         """Queue a function call for the next batch.
 
@@ -118,6 +126,7 @@ class RedisBatcher:
             keys: The keys of all items, concatenated.
             args: The arguments of all items, concatenated.
             item_count: Number of items in the call.
+            after_key: A key in another hash slot whose earlier calls must run first. It needs `keeps_order_across_slots`.
 
         Returns:
             A future with one reply per item. It raises `StoreUnavailableError` if the call fails.
@@ -135,7 +144,13 @@ class RedisBatcher:
         reply: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self._pending_calls.append(
             _PendingCall(
-                script=script, hash_tag=hash_tag, item_count=item_count, keys=keys, args=args, reply_future=reply
+                script=script,
+                hash_tag=hash_tag,
+                item_count=item_count,
+                keys=keys,
+                args=args,
+                after_key=after_key,
+                reply_future=reply,
             )
         )
         self._pending_bytes += size
@@ -247,7 +262,7 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
         can_join = group_index != _NO_GROUP and item_counts[group_index] + call.item_count <= MAX_ITEMS_PER_CALL
         has_later_groups = group_index < len(groups) - 1
         if can_join and has_later_groups:
-            can_join = all(last_group_by_key.get(key, _NO_GROUP) <= group_index for key in call.keys)
+            can_join = all(last_group_by_key.get(key, _NO_GROUP) <= group_index for key in (*call.keys, call.after_key))
         if not can_join:
             group_index = len(groups)
             groups.append([])

@@ -113,11 +113,6 @@ class RedisStore:
         self._batcher = RedisBatcher(endpoint, timeout)
         self._large_value_batcher = RedisBatcher(endpoint, timeout * LARGE_VALUE_TIMEOUT_FACTOR)
         self._large_value_lock = asyncio.Lock()
-        self._can_pipeline_completion = self._batcher.keeps_order_across_slots
-        """Whether a key's completion may share a round trip with its response. A cluster would not keep their order.
-
-        Such a completion cannot be merged with others, so only one at a time does this.
-        """
         self._key_prefix = f"meshq:{mesh}"
         self._retention_limits = retention or RetentionLimits()
         self._results = RedisResultQuota(self._batcher, self._key_prefix, self._retention_limits)
@@ -177,23 +172,19 @@ class RedisStore:
         keys = [self._response_key(key, response_id), *self._origin_keys(key.origin)]
         args = (key.service, response_id, response, ttl_ms, bool(key.origin), quota, pin_quota(len(response), quota))
 
-        def complete(stored_id: str, batch_tag: str) -> Awaitable[object]:
+        def complete(stored_id: str) -> Awaitable[object]:
             key_args = (key.digest, key.is_scoped_by_digest, owner, status, stored_id, ttl_ms)
-            return self._batcher.call("complete_key", batch_tag, self._idempotency_keys(key), key_args)
+            return self._batcher.call(
+                "complete_key", key.service, self._idempotency_keys(key), key_args, after_key=keys[0]
+            )
 
         # The response goes first, so that no duplicate finds a completed key whose response is still to come.
-        if self._can_pipeline_completion and 0 < len(response) <= LARGE_RESPONSE_BYTES:
-            storing = self._batcher.call("put_response", QUOTA_HASH_TAG, keys, args)
-            self._can_pipeline_completion = False
-            try:
-                # A unique tag keeps the completion out of an earlier call, which could precede the response. A response
-                # that finds no room then looks like an evicted one.
-                await asyncio.gather(storing, complete(response_id, batch_tag=response_id))
-            finally:
-                self._can_pipeline_completion = True
+        if self._batcher.keeps_order_across_slots and 0 < len(response) <= LARGE_RESPONSE_BYTES:
+            # Both share a round trip. A response that finds no room then looks like an evicted one.
+            await asyncio.gather(self._batcher.call("put_response", QUOTA_HASH_TAG, keys, args), complete(response_id))
         else:
             is_stored = is_storable(response) and await self._put_response(keys, args, len(response))
-            await complete(response_id if is_stored else "", batch_tag=key.service)
+            await complete(response_id if is_stored else "")
 
     async def _put_response(self, keys: Sequence[str], args: Sequence[Any], size: int) -> bool:
         """Store a response of `size` bytes, and return whether that succeeded."""
