@@ -8,7 +8,7 @@ import asyncio
 from contextlib import suppress
 
 from meshq.core.delivery.decisions import Forward, RetryAfterDelay
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import StoreFullError, StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 
@@ -23,8 +23,12 @@ async def wait_for_store(context: InboundContext, inner: Serve, message: Message
     fast a backlog circulates.
     """
     message.handle.lacks_store = False
-    with suppress(StoreUnavailableError):
+    try:
         return await inner(message)
+    except StoreFullError:
+        pass
+    except StoreUnavailableError as error:  # a sidecar that missed the outage would take over a live holder's job
+        context.outages.on_failure(error)
     context.metrics.count("store_unavailable")
     if message.source.ordered:  # it must stay in its queue, so its consumer hands the whole partition over
         message.handle.lacks_store = True
