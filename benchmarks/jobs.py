@@ -89,7 +89,7 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
     """Print the memory per job and the latency of each listing. Return the slowest median latency, in seconds."""
     clock, job_ids = SystemClock(), [secrets.token_hex(24) for _ in range(job_count)]
     writer = RedisStore(RemoteRedis(url), "bench", timeout=30)
-    redis.flushall()
+    redis.execute_command("FLUSHALL", "SYNC")  # Valkey would free the memory later
     empty_bytes = redis.info("memory")["used_memory"]
     await fill_history(writer, scenario, job_ids, clock.mesh_ms())
     await writer.close()

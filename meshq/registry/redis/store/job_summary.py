@@ -139,8 +139,9 @@ class JobSummaries:
         """Update the summaries of `histories`, and drop all others."""
         self._followed = {history: self._followed[history] for history in histories if history in self._followed}
         self._refresh_count += 1
-        for history in histories:  # one at a time, so that no search waits for more than its own histories
-            await self._update(history, reread_block=self._refresh_count % REFRESHES_PER_REREAD)
+        # One at a time, so that no search waits for other histories. Small ones are read anew in different refreshes.
+        for turn, history in enumerate(sorted(histories), start=self._refresh_count):
+            await self._update(history, reread_block=turn % REFRESHES_PER_REREAD)
 
     async def update(self, histories: Iterable[str]) -> dict[str, JobSummary]:
         """Return the current summaries, except of unreadable or oversized histories. Raises `StoreUnavailableError`."""
