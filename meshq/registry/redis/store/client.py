@@ -18,7 +18,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     {quota}:bytes-cached, {quota}:cache      the size and the index of the cached responses, also per service
     {quota}:origin:<id>:pins, :succeeded     the responses that are pinned for a message (unpin_responses.lua)
 
-The keys of the job history are described in jobs.py, and those of its results' quota in result_quota.py.
+The keys of the job history are described in job_layout.py, and those of its results' quota in result_quota.py.
 
 In a cluster, the quota counters and the data can be on different servers, so quota is reserved first and the data is
 written afterwards. If the write fails, the reservation remains until it expires. Data also counts against the quota for
