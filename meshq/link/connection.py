@@ -260,7 +260,7 @@ class Link(asyncio.Protocol):
         )
         self._max_body = max_body
         self._max_stream_body = max_stream_body
-        self._streams = StreamMultiplexer(self._write, self._close_if_drained)
+        self._streams = StreamMultiplexer(self._write, self._flush, self._close_if_drained)
         self._response_streams: set[BodyStream] = set()
         self._get_health = get_health
         self._memory = memory

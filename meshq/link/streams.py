@@ -58,11 +58,15 @@ class StreamMultiplexer:
 
     Args:
         write: Queues a frame for the remote end.
+        flush: Sends the queued frames now.
         on_stream_closed: Called after a stream has left the link.
     """
 
-    def __init__(self, write: Callable[[bytes], None], on_stream_closed: Callable[[], None]) -> None:
+    def __init__(
+        self, write: Callable[[bytes], None], flush: Callable[[], None], on_stream_closed: Callable[[], None]
+    ) -> None:
         self._write = write
+        self._flush = flush
         self._on_stream_closed = on_stream_closed
         self._loop = asyncio.get_running_loop()
         self._outgoing_streams: dict[int, OutgoingStream] = {}
@@ -145,6 +149,8 @@ class StreamMultiplexer:
         finally:
             self._is_batch_scheduled = False
             self._schedule_batch()
+        if batch_bytes:
+            self._flush()  # the writer runs next, and may block the event loop
 
     def _send_data(self, stream: OutgoingStream) -> int:
         """Send at most one DATA frame, and END or ABORT if the body has ended. Return the number of body bytes sent."""

@@ -34,7 +34,8 @@ class Peers:
     def __init__(self, **options: Any) -> None:
         self.handler, self.outcomes = RecordingLinkHandler(), OutcomeRecorder()
         self.client, self.server = Link(RecordingLinkHandler()), Link(self.handler, **options)
-        self.settle = TransportPair(self.client, self.server).settle
+        pair = TransportPair(self.client, self.server)
+        self.settle, self.server_transport = pair.settle, pair.transports[1]
 
     async def request(self, request: HttpRequest, timeout: float | None = None) -> LinkExchange:
         self.cancel = self.client.request(request, timeout, self.outcomes.callback())
@@ -70,6 +71,16 @@ async def test_full_duplex_streams_start_with_their_readers_and_carry_trailers()
     assert (received.outcome, received.trailers) == (StreamOutcome.COMPLETED, [(b"grpc-status", b"0")])
     assert sent.outcome is StreamOutcome.CANCELLED
     assert peers.is_idle
+
+
+async def test_data_reaches_the_transport_before_a_writer_that_yields_once_can_block_the_loop() -> None:
+    peers, source = Peers(), BodyStream()
+    read_all(await peers.respond(await peers.request(STREAMING_GET), source))
+    await peers.settle()
+    for part in (b"first", b"second", b"third"):
+        source.write(part)
+        await asyncio.sleep(0)
+        assert peers.server_transport.unsent.endswith(part)
 
 
 async def test_stalled_streams_hold_one_window_each_and_block_nothing() -> None:
