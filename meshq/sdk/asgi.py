@@ -290,6 +290,8 @@ class AsgiRequestCycle:
         self._stream_timer: asyncio.TimerHandle | None = None
         """Switches from buffering to streaming if the response is not complete in time."""
         self._response_stream: BodyStream | None = None
+        self._has_sent_in_this_iteration = False
+        """Whether the application has written to the response's stream, and the event loop has not run since."""
         if cancels_handler:
             # Under 2.3, Starlette watches for a disconnect by reading, and so discarding, the request's body.
             scope["asgi"]["spec_version"] = "2.4"
@@ -474,13 +476,20 @@ class AsgiRequestCycle:
                 raise OSError(detail)  # stops the application from streaming an endless response
             else:
                 self._schedule_stream()
-        await asyncio.sleep(0)  # a generator that never waits must not block the event loop
+        if stream is None or self._has_sent_in_this_iteration:
+            await asyncio.sleep(0)  # a generator that never waits must not block the event loop
+        else:
+            self._has_sent_in_this_iteration = True
+            asyncio.get_running_loop().call_soon(self._on_next_iteration)
         if (stream := self._response_stream) is not None:
             while not (stream.is_writable or stream.is_closed):
                 await self._wait_for_change()
             self._check_length(stream)
         if self._is_disconnected and self._cancels_handler:
             raise CallerDisconnectedError("the caller has disconnected")
+
+    def _on_next_iteration(self) -> None:
+        self._has_sent_in_this_iteration = False
 
     def _check_length(self, stream: BodyStream) -> None:
         """Raise if the stream has failed without a disconnect, which means that the body has the wrong length."""

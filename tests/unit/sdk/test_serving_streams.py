@@ -99,6 +99,35 @@ async def test_a_handler_streams_its_response_while_it_reads_the_request(service
         await anext(chunks)
 
 
+@pytest.mark.parametrize(("waits", "parts_per_iteration"), [(True, 1), (False, 2)])
+async def test_streaming_generator_shares_the_event_loop_without_idle_iterations(
+    service: Service, waits: bool, parts_per_iteration: int
+) -> None:
+    iterations = 0
+    written_in: list[int] = []
+
+    async def count_iterations() -> None:
+        nonlocal iterations
+        while True:
+            iterations += 1
+            await asyncio.sleep(0)
+
+    async def generate() -> AsyncIterator[bytes]:
+        yield bytes(MAX_BODY_BYTES + 1)  # starts the stream
+        for _ in range(20):
+            written_in.append(iterations)
+            yield b"x"
+            if waits:
+                await asyncio.sleep(0)
+
+    service.get("/")(lambda: StreamingResponse(generate()))
+    counter = asyncio.create_task(count_iterations())
+    body = b"".join([chunk async for chunk in chunks_of(await Sidecar(service).get("/"))])
+    counter.cancel()
+    assert body.endswith(b"x" * 20)
+    assert [each - written_in[0] for each in written_in] == [part // parts_per_iteration for part in range(20)]
+
+
 async def test_streamed_json_of_known_length_needs_no_content_type(service: Service) -> None:
     @service.get("/")
     async def count(numbers: list[int]) -> int:
