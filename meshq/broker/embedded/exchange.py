@@ -266,7 +266,7 @@ class _Exchange:
 
     def add(self, binding: Binding) -> None:
         self.bindings[binding] = None
-        has_wildcard = any(word in _WILDCARD_PATTERNS for word in binding.key.split("."))
+        has_wildcard = not _WILDCARD_PATTERNS.keys().isdisjoint(binding.key.split("."))
         if self.spec.kind == "topic" and has_wildcard:
             self._uncompiled_bindings.append(binding)
         else:

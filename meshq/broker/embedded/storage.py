@@ -21,7 +21,6 @@ import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -219,7 +218,7 @@ class MessageStore(SqliteFile):
         self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (spec.name, msgspec.msgpack.encode(spec)))
 
     def put_binding(self, binding: Binding) -> None:
-        self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", astuple(binding))
+        self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", binding)
 
     def delete_queue(self, name: str) -> None:
         """Delete the declaration of a queue, which must be empty."""
@@ -227,7 +226,7 @@ class MessageStore(SqliteFile):
 
     def delete_binding(self, binding: Binding) -> None:
         sql = "DELETE FROM binding WHERE source = ? AND destination = ? AND key = ? AND to_exchange = ?"
-        self.write(sql, astuple(binding))
+        self.write(sql, binding)
 
     def append(self, statements: list[Statement], on_done: Callable[[bool], None]) -> None:
         """Write new rows. `on_done` receives True once they are on disk, or False if the commit failed."""
