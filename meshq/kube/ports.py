@@ -199,6 +199,8 @@ def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int, k
 
 
 def _parse_protocol(name: str) -> str:
+    if not name:  # most ports have no `appProtocol`, and need not compile the patterns
+        return ""
     for word, protocol in _PROTOCOL_BY_NAME.items():
         if re.search(rf"\b({word})\b", name, re.IGNORECASE):
             return protocol

@@ -13,6 +13,7 @@ positions, and the text between edits is copied.
 import json
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from meshq.settings.yaml_parser import (
@@ -34,6 +35,7 @@ _UNQUOTED_SCALAR = re.compile(r"[A-Za-z/][A-Za-z0-9_./?=-]*(:[A-Za-z0-9_./?=-]+)
 """Matches the names, paths and quantities that are safe without quotes."""
 _NON_STRING_SCALARS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
 _TRUE_SCALARS = frozenset(["yes", "on", "true"])
+_JSON_ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 CollectionNode = MappingNode | SequenceNode
 
@@ -392,21 +394,28 @@ def _format_nested(value: Any, list_indent: int) -> list[str]:
 
 
 def _format_flow_style(value: Any) -> str:
+    if isinstance(value, str):
+        return _format_string(value, in_brackets=True)
     if isinstance(value, dict):
         entries = [f"{_format_flow_style(key)}: {_format_flow_style(item)}" for key, item in value.items()]
         return "{" + ", ".join(entries) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_format_flow_style, value)) + "]"
-    if re.search("[:?]", str(value)):  # inside brackets, these characters need quotes
-        return _format_json(value)
-    return _format_scalar(value)
-
-
-def _format_scalar(value: Any) -> str:
-    if isinstance(value, str) and _UNQUOTED_SCALAR.fullmatch(value) and value.lower() not in _NON_STRING_SCALARS:
-        return value
     return _format_json(value)
 
 
+def _format_scalar(value: Any) -> str:
+    return _format_string(value) if isinstance(value, str) else _format_json(value)
+
+
+@lru_cache(maxsize=1024)  # every sidecar repeats the same keys, and most of the same values
+def _format_string(text: str, *, in_brackets: bool = False) -> str:
+    if in_brackets and (":" in text or "?" in text):  # inside brackets, these characters need quotes
+        return _format_json(text)
+    if _UNQUOTED_SCALAR.fullmatch(text) and text.lower() not in _NON_STRING_SCALARS:
+        return text
+    return _format_json(text)
+
+
 def _format_json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False)
+    return _JSON_ENCODER.encode(value)
