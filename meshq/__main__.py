@@ -3,6 +3,7 @@
 import sys
 
 from meshq.runtime.extras import require_cli_extra
+from meshq.runtime.startup import pause_gc
 
 
 def main() -> None:
@@ -12,9 +13,11 @@ def main() -> None:
         print(f"meshq {__version__}")
         return
     with require_cli_extra("meshq"):
-        from meshq.cli.tree import build_app
+        with pause_gc():
+            from meshq.cli.tree import build_app
 
-        build_app(*sys.argv[1:2])(prog_name="meshq")
+            app = build_app(*sys.argv[1:2])
+        app(prog_name="meshq")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Reduces the time and memory that a long-running process spends on its imports.
+"""Reduces the time and memory that a process spends on its imports.
 
 These functions affect the whole process, so only meshq's own programs call them, and never the SDK or `TestMesh`.
 """
@@ -20,7 +20,7 @@ _PACKAGES_WITH_UNUSED_ANNOTATIONS = ("meshq", "pika", "redis")
 
 @contextmanager
 def pause_gc() -> Iterator[None]:
-    """Skip garbage collection during imports, which create little garbage, and exclude their objects from later ones."""
+    """Skip garbage collection in a block that creates little garbage, such as imports, and freeze all objects after it."""
     gc.disable()
     try:
         yield

@@ -18,6 +18,7 @@ import typer
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import listen_option, port_option, read_file
 from meshq.runtime.extras import describe_missing_package
+from meshq.runtime.startup import pause_gc
 
 if TYPE_CHECKING:
     from meshq.kube.injection.inject import InjectionResult
@@ -325,16 +326,18 @@ def inject(
 
     Exits with 1 if a sidecar cannot be injected into a pod.
     """
-    from meshq.kube.injection.inject import inject as inject_sidecars
+    with pause_gc():
+        from meshq.kube.injection.inject import inject as inject_sidecars
 
-    _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic, capture)))
+        _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic, capture)))
 
 
 def uninject(file: FileArgument) -> None:
     """Remove an injected sidecar from a manifest."""
-    from meshq.kube.injection.inject import uninject as remove_sidecars
+    with pause_gc():
+        from meshq.kube.injection.inject import uninject as remove_sidecars
 
-    _transform_file(file, remove_sidecars)
+        _transform_file(file, remove_sidecars)
 
 
 def _build_sidecar_options(image: str | None, use_regular_container: bool, capture: bool) -> SidecarDefaults:
