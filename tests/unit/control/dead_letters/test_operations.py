@@ -104,7 +104,7 @@ async def test_another_replica_sees_and_stops_an_operation(harness: Harness):
     assert [each.state for each in await other.list_recent("orders.v1")] == ["stopped"]
 
 
-async def duplicate_dead_letter(harness: Harness, queue="meshq.orders.v1.dead"):
+async def duplicate_dead_letter(harness: Harness, queue="meshq.orders.v1.dead", user="orders"):
     result = await (await harness.broker_client()).browse("meshq.orders.v1.dead", 1)
     (delivery,) = result.deliveries
     copy = Publication(
@@ -116,7 +116,7 @@ async def duplicate_dead_letter(harness: Harness, queue="meshq.orders.v1.dead"):
         reply_to=delivery.reply_to,
     )
     await result.release()
-    await harness.publish_raw(copy, "orders")
+    await harness.publish_raw(copy, user)
 
 
 @pytest.mark.parametrize("mention_count", [1, 2])
@@ -142,12 +142,14 @@ async def test_a_body_stays_while_a_dead_letter_in_another_queue_needs_it(harnes
     await (await harness.start_client("shop", MESHQ_MAX_BODY="64KiB")).send("orders", body=bytes(100_000))
     await asyncio.sleep(3)
     (dead_letter,) = await harness.dead_letters("orders.v1")
-    await duplicate_dead_letter(harness, "meshq.lost")
+    await duplicate_dead_letter(harness, "meshq.lost", user="shop")
+    body = tmp_path / "default" / dead_letter["bodyObject"]
 
-    result = await harness.control(f"POST /v1/dead/{topic}/drop", json={"all": True, "limit": 1})
+    first = await harness.control(f"POST /v1/dead/{topic}/drop", json={"all": True, "limit": 1})
+    assert (first.json()["done"], body.exists()) == (1, True)
 
-    assert result.json()["done"] == 1
-    assert (tmp_path / "default" / dead_letter["bodyObject"]).exists()
+    last = await harness.control("POST /v1/dead/orders.v1/drop", json={"all": True})
+    assert (last.json()["done"], body.exists()) == (1, False)
 
 
 async def test_dead_letters_that_another_reader_was_holding_count_as_left_over(harness: Harness):
