@@ -1,5 +1,6 @@
 """Searches that use summaries give the same answers as scans, whatever has happened to the jobs in between."""
 
+import asyncio
 import random
 from collections import Counter
 
@@ -9,8 +10,11 @@ from redis import Redis
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Report
+from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.registry.redis.store import job_summary
 from meshq.registry.redis.store.client import RedisStore
+from meshq.runtime.clock import ManualClock
 from tests.contract.store.backends import StoreBackend
 from tests.support.servers.find import dedicated_redis
 
@@ -92,6 +96,31 @@ async def test_old_job_that_takes_the_place_of_an_evicted_one_is_found(stores: S
 
     listing = await store.list_jobs(JobQuery(states=frozenset({JobState.FAILED})), NOW_MS)
     assert [job.id for job in listing.jobs] == ["j2"]
+
+
+class SlowRedis(EmbeddedRedis):
+    async def execute(self, commands):
+        await asyncio.sleep(2)
+        return await super().execute(commands)
+
+
+@pytest.mark.smoke
+@pytest.mark.virtual_time
+async def test_history_that_takes_minutes_to_load_is_loaded_only_once(monkeypatch):
+    monkeypatch.setattr(job_summary, "PAGE_SIZE", 2)
+    clock = asyncio.get_running_loop().time
+    store = RedisStore(SlowRedis(ManualClock()), "test")
+    await write(store, {number: finish(number, JobState.FAILED) for number in range(100)})
+    started_at = clock()
+    await store.refresh_job_summaries()
+    loaded_at = clock()
+
+    counts = await store.count_jobs(JobQuery(), NOW_MS)
+
+    assert counts[JobState.FAILED] == 100
+    assert loaded_at - started_at > 100
+    assert clock() - loaded_at < 10
+    await store.close()
 
 
 @pytest.mark.redis

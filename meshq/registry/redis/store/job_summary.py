@@ -7,7 +7,7 @@ that finish, so the summary is compared with the index itself:
 2. Jobs in the stream of revisions have changed since they finished, for example by a replay, and are forgotten.
 3. The index now has every job of the summary. So a block of jobs needs reading only if the index counts more in its range.
 
-A failover can undo writes, so another server's data is summarized anew.
+A failover can undo writes, so another server's data is summarized again.
 """
 
 import asyncio
@@ -32,9 +32,11 @@ MAX_SUMMARIZED_JOBS = 400_000
 BLOCK_SIZE = 256
 PAGE_SIZE = 1000
 REFRESHES_PER_REREAD = 30
-"""Each refresh reads this fraction of the blocks anew, to find the changes that leave no trace, such as an expiry."""
+"""Each refresh reads this fraction of the blocks again, to find the changes that leave no trace, such as an expiry."""
 MAX_AGE_SECONDS = 0.75 * CHANGES_TTL_MS / 1000
 """An older summary is discarded, because revisions may have expired unread."""
+MAX_STEP_SECONDS = MAX_AGE_SECONDS / 3
+"""A longer load stops to read the revisions, and then continues. It would otherwise be too old when it ends."""
 
 _START_OF_STREAM = b"0-0"
 _Row = tuple[bytes, bytes, JobSample | None]
@@ -112,6 +114,7 @@ class JobSummary:
 @dataclass(kw_only=True)
 class _Followed:
     summary: JobSummary | None = None
+    is_complete: bool = False
     job_count: int = 0
     """Its share of `MAX_SUMMARIZED_JOBS`."""
     server_id: bytes | None = None
@@ -133,13 +136,13 @@ class JobSummaries:
 
     def has(self, history: str) -> bool:
         followed = self._followed.get(history)
-        return followed is not None and followed.summary is not None and not _is_too_old(followed)
+        return followed is not None and followed.is_complete and not _is_too_old(followed)
 
     async def refresh(self, histories: Collection[str]) -> None:
         """Update the summaries of `histories`, and drop all others."""
         self._followed = {history: self._followed[history] for history in histories if history in self._followed}
         self._refresh_count += 1
-        # One at a time, so that no search waits for other histories. Small ones are read anew in different refreshes.
+        # One at a time, so that no search waits for other histories. Small ones are read again in different refreshes.
         for turn, history in enumerate(sorted(histories), start=self._refresh_count):
             await self._update(history, reread_block=turn % REFRESHES_PER_REREAD)
 
@@ -153,19 +156,30 @@ class JobSummaries:
         followed = self._followed.get(history) or self._followed.setdefault(history, _Followed())
         async with followed.lock:
             with suppress(StoreDataError, ValueError):
-                return await self._synchronize(history, followed, reread_block)
-            followed.summary, followed.job_count = None, 0
+                known_count = -1
+                summary = await self._synchronize(history, followed, reread_block)
+                while not followed.is_complete and len(summary.cursors) > known_count:
+                    known_count = len(summary.cursors)
+                    summary = await self._synchronize(history, followed, reread_block=None)
+                if followed.is_complete:
+                    return summary
+            followed.summary = None
+            followed.is_complete = False
+            followed.job_count = 0
             return None
 
     async def _synchronize(self, history: str, followed: _Followed, reread_block: int | None) -> JobSummary:
-        """Raises `ValueError` if the history is too large, or has invalid data."""
+        """Work for up to `MAX_STEP_SECONDS`. Raises `ValueError` if the history is too large, or has invalid data."""
         checked_at = asyncio.get_running_loop().time()
         keys = self._keys.list_for(history, "finished", "gaps", "revisions")
         args = (followed.revision_id, MAX_REVISIONS)
         (reply,) = await self._batcher.call("check_finished_jobs", history, keys, args)
         count, first, last, gap_times, revisions, server_id = reply
         if server_id != followed.server_id:
-            followed.summary, followed.server_id, followed.revision_id = None, server_id, _START_OF_STREAM
+            followed.summary = None
+            followed.is_complete = False
+            followed.server_id = server_id
+            followed.revision_id = _START_OF_STREAM
         evicted_ms, missed_ms = map(int, gap_times)
         if count > followed.job_count:
             other_count = sum(other.job_count for other in self._followed.values() if other is not followed)
@@ -177,6 +191,7 @@ class JobSummaries:
             summary = JobSummary()
         is_rereading = reread_block is not None and reread_block * BLOCK_SIZE < count
         is_same = len(summary.cursors) == count and summary.cursors[:1] + summary.cursors[-1:] == [first, last]
+        is_complete = True
         if count and (revisions or is_rereading or not is_same):
             summary = summary.copy_from(first)
             if summary.cursors[:1] != [first]:  # an old job has finished, and hides where the evictions have ended
@@ -188,9 +203,15 @@ class JobSummaries:
             if reread_block is not None:
                 for start in range(reread_block * BLOCK_SIZE, count, REFRESHES_PER_REREAD * BLOCK_SIZE):
                     summary.set_rows(slice(start, start + BLOCK_SIZE), ())
-            await self._read_missing(history, summary, last)
+            try:
+                async with asyncio.timeout_at(checked_at + MAX_STEP_SECONDS):
+                    await self._read_missing(history, summary, last)
+            except TimeoutError:
+                is_complete = False
         summary.gaps = HistoryGaps(evicted_ms, missed_ms)
-        followed.summary, followed.checked_at = summary, checked_at
+        followed.summary = summary
+        followed.is_complete = is_complete
+        followed.checked_at = checked_at
         followed.revision_id = revisions[-1][0] if revisions else followed.revision_id
         return summary
 
