@@ -36,10 +36,10 @@ from benchmarks.measure import Host
 from benchmarks.registry import Pod
 from meshq.core.registry.instances import InstanceState
 from meshq.interfaces import StoreUnavailableError
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.tasks import BackgroundTasks
+from meshq.store.client import RedisStore
 from tests.fault.support.deployment import wait_seconds
 from tests.support.servers.redis_sets import MASTER, RedisNode, SentinelDeployment, redis_sentinel
 
@@ -95,7 +95,7 @@ class Client:
             await asyncio.sleep(random.uniform(0.5, 1.5) * (1 if self._has_write_failed else WRITE_INTERVAL_SECONDS))
             started_at = time.monotonic()
             try:
-                await self._store.acquire_lease(self._pod.id, "owner", 60)
+                await self._store.leases.acquire_lease(self._pod.id, "owner", 60)
                 self.writes.append((started_at, time.monotonic()))
                 self._has_write_failed = False
             except StoreUnavailableError:

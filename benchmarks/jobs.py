@@ -21,10 +21,10 @@ from benchmarks.measure import Host
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.updates import Accept, Report
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
+from meshq.store.client import RedisStore
 from tests.support.http_tools import RawPeer, connected
 from tests.support.servers.find import dedicated_redis
 
@@ -76,9 +76,9 @@ async def fill_history(store: RedisStore, scenario: Scenario, job_ids: Sequence[
         numbers = iter(range(service, len(job_ids), scenario.services))
         while batch := list(islice(numbers, JOBS_PER_WRITE)):
             updates = {job_ids[n]: build_acceptance(n, first_ms + JOB_INTERVAL_MS * n) for n in batch}
-            await store.update_jobs(f"ocr-{service}", "storefront", updates)
+            await store.jobs.update_jobs(f"ocr-{service}", "storefront", updates)
             if scenario.state is JobState.SUCCEEDED:
-                await store.update_jobs(
+                await store.jobs.update_jobs(
                     f"ocr-{service}",
                     "storefront",
                     {job_ids[n]: build_outcome(n, updates[job_ids[n]].created_ms) for n in batch},
@@ -108,7 +108,7 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
     )
     store = RedisStore(RemoteRedis(url), "bench")
     started_at, private_mb = time.perf_counter(), Host.rss_mb(os.getpid(), "RssAnon")
-    await store.refresh_job_summaries()
+    await store.jobs.refresh_job_summaries()
     added_mb = Host.rss_mb(os.getpid(), "RssAnon") - private_mb
     print(
         f"{time.perf_counter() - started_at:7.3f} s and {added_mb:.0f} MB to summarize them when the control API starts"

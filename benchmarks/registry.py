@@ -32,7 +32,7 @@ from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceLoad, 
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.core.registry.scope import Scope
 from meshq.messaging.discovery.topic_usage import TopicUsage
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tasks import BackgroundTasks, noop

@@ -13,8 +13,7 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import ResponseError
 
-from meshq.registry.redis.client.connection import RedisCommand
-from meshq.registry.redis.records import pairs_to_dict
+from meshq.redis.connection import RedisCommand, pairs_to_dict
 
 
 @dataclass

@@ -22,8 +22,8 @@ from meshq.runtime.extras import describe_missing_package
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
 
 if TYPE_CHECKING:
-    from meshq.registry.redis.client.connection import RedisEndpoint
-    from meshq.registry.redis.client.remote import RemoteRedis
+    from meshq.redis.connection import RedisEndpoint
+    from meshq.redis.remote import RemoteRedis
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ def create_registry_and_store(
     It raises the same errors as `create_registry`.
     """
     from meshq.registry.redis.registry import RedisRegistry
-    from meshq.registry.redis.store.client import RedisStore
+    from meshq.store.client import RedisStore
 
     endpoint = _create_redis_endpoint(url, clock, tls_files, get_password)
     return RedisRegistry(endpoint, mesh), RedisStore(endpoint, mesh)
@@ -97,7 +97,7 @@ def create_remote_redis(
     url: str, tls_files: ClientTlsFiles, get_password: PasswordProvider | None = None
 ) -> RemoteRedis:
     """Create the endpoint of a Redis URL. It raises the same errors as `create_registry`."""
-    from meshq.registry.redis.client.remote import RemoteRedis
+    from meshq.redis.remote import RemoteRedis
 
     tls_context = ReloadingTlsContext(tls_files) if split_server_url(url).scheme.startswith("rediss") else None
     return RemoteRedis(url, tls=tls_context, password=get_password)
@@ -176,7 +176,7 @@ def _create_redis_endpoint(
 ) -> RedisEndpoint:
     if url == "embedded:":
         try:
-            from meshq.registry.embedded.server import EmbeddedRedis
+            from meshq.redis.embedded.server import EmbeddedRedis
         except ModuleNotFoundError as error:
             raise ValueError(
                 "set MESHQ_REGISTRY_URL to a Redis URL. The embedded registry is unavailable, because "

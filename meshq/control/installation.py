@@ -21,10 +21,10 @@ from meshq.interfaces import (
     Broker,
     BrokerUnavailableError,
     Clock,
+    JobStore,
     Publication,
     PublishOutcome,
     Registry,
-    Store,
 )
 from meshq.messaging.durable.blob_sweeper import is_plain_result
 from meshq.messaging.durable.installation import Installation
@@ -41,7 +41,9 @@ MAX_ID_MESSAGES = 1000
 class ControlledInstallation(Installation):
     """Also keeps the IDs in the broker, writes the marker, and finds other installations."""
 
-    def __init__(self, registry: Registry, broker: Broker, store: Store, blob_store: BlobStore, clock: Clock) -> None:
+    def __init__(
+        self, registry: Registry, broker: Broker, store: JobStore, blob_store: BlobStore, clock: Clock
+    ) -> None:
         super().__init__(registry)
         self._broker = broker
         self._store = store

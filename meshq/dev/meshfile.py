@@ -114,7 +114,7 @@ def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
 
             amqp_url.parse_amqp_url(text)
         else:
-            from meshq.registry.redis.client import url as redis_url
+            from meshq.redis import url as redis_url
 
             redis_url.parse_redis_url(text)
         return text

@@ -29,7 +29,7 @@ from meshq.dev.servers import Backends
 from meshq.dev.state import AlreadyRunningError, RunInfo, StateDirectory
 from meshq.http.ports import PortUnavailableError
 from meshq.interfaces import RegistryUnavailableError
-from meshq.registry.redis.client.url import parse_redis_url
+from meshq.redis.url import parse_redis_url
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.lock import StorageUnavailableError
 from meshq.runtime.startup import pause_gc

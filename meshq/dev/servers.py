@@ -20,12 +20,12 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
 from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
 from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry, Store
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.tls import ClientTlsFiles
 from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
+from meshq.store.client import RedisStore
 from meshq_sidecar.app import Sidecar, create_tracer
 
 if TYPE_CHECKING:

@@ -148,7 +148,7 @@ class Gateway:
         self._service_account = account
         self._kubernetes_client: KubernetesClient | None = None
         self._controller: KubernetesController | None = None
-        self._shared_rate_limits = SharedRateLimits(store, settings.service, clock.monotonic)
+        self._shared_rate_limits = SharedRateLimits(store.limits, settings.service, clock.monotonic)
         self._guard_factory = AccessGuardFactory(clock.monotonic, self._shared_rate_limits)
         self._clock = clock
         log_warnings(

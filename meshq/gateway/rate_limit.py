@@ -17,7 +17,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http.messages import HttpResponse
 from meshq.core.parsing.units import format_duration_ms, pluralize
 from meshq.gateway.config.access import RateLimit
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import LimitStore, StoreUnavailableError
 from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -122,7 +122,7 @@ class SharedRateLimits:
         clock: Returns the current time in seconds.
     """
 
-    def __init__(self, store: Store, service: str, clock: Callable[[], float]) -> None:
+    def __init__(self, store: LimitStore, service: str, clock: Callable[[], float]) -> None:
         self._store = store
         self._service = service
         self._clock = clock

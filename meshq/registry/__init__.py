@@ -1,1 +1,1 @@
-"""The service registry, and the store of job records and idempotency keys: in Redis, or embedded in the process."""
+"""The service registry, which records the running instances and the policies of all services."""

@@ -200,7 +200,7 @@ class SignalsServer:
             self._registry,
             clock,
             get_stats_error=get_stats_error,
-            job_store=self._store,
+            job_store=self._store.jobs,
         )
         self._tasks = BackgroundTasks()
         self._exit_stack = AsyncExitStack()

@@ -16,6 +16,6 @@ async def cancel_children(infrastructure: SharedInfrastructure, instances: Seque
     while True:
         await asyncio.sleep(CHECK_SECONDS)
         for name in {instance.name for instance in instances} - parents.keys():
-            parents[name] = CancelledParents(infrastructure.store, infrastructure.clock, name)
+            parents[name] = CancelledParents(infrastructure.store.jobs, infrastructure.clock, name)
         for name in sorted(parents):
             await parents[name].cancel_children()

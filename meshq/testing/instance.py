@@ -25,10 +25,8 @@ from meshq.core.names import OPERATOR_NAME, parse_topic
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.messaging.jobs.scheduler import Scheduler
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
-from meshq.registry.redis.store.job_layout import decode_job_record
 from meshq.sdk.asgi import is_wsgi
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
@@ -38,6 +36,8 @@ from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 from meshq.settings import InvalidSettingsError, SettingError, load_settings
 from meshq.settings.ignored import TLS_FIELDS, find_ineffective_settings, log_warnings
 from meshq.settings.loader import FIELD_BY_VARIABLE, closest_variable, variable_name
+from meshq.store.client import RedisStore
+from meshq.store.jobs.layout import HistoryKeys, decode_job_record
 from meshq.testing.memory_transport import InMemoryTransport, MemoryServer, NullNameServer, RelayConnection
 from meshq.testing.messages import MessageRecorder, RecordingBroker, matches_event, matches_operation
 from meshq.testing.virtual_time import VirtualTime
@@ -115,7 +115,7 @@ class SharedInfrastructure:
 
     def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         """Read a job's record without the event loop."""
-        value = self._redis.execute_nowait("GET", self.store.jobs.get_record_key(service, caller, job_id))
+        value = self._redis.execute_nowait("GET", HistoryKeys("meshq:default").get_record_key(service, caller, job_id))
         return None if value is None else decode_job_record(value)
 
 

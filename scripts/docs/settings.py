@@ -28,7 +28,7 @@ COMPONENTS_BY_PATH = {
     "meshq/settings/servers.py": ("control", "controller", "signals"),
     "meshq/settings/control.py": ("control",),
     "meshq/kube/controller/": ("controller",),
-    "meshq/registry/redis/client/url.py": ("controller", "CLI"),
+    "meshq/redis/url.py": ("controller", "CLI"),
     "meshq/control/": ("control",),
     "meshq/cli/commands/control.py": ("control",),
     "meshq/cli/commands/serve.py": (),  # a gateway reads all settings of a sidecar

@@ -235,8 +235,11 @@ async def fill_result_quota(cluster: Cluster, rng: Random) -> None:
     with cluster.record_period("result-quota"):
         for caller in (service.replace("work", "front"), service):
             with suppress(StoreUnavailableError):
-                size = await store.measure_room(service, caller, ResultClass.LARGE) - rng.randrange(4) * RESULT_BYTES
-                await store.reserve_result(service, caller, size, round(1000 * seconds), ResultClass.LARGE)
+                size = (
+                    await store.result_quota.measure_room(service, caller, ResultClass.LARGE)
+                    - rng.randrange(4) * RESULT_BYTES
+                )
+                await store.result_quota.reserve_result(service, caller, size, round(1000 * seconds), ResultClass.LARGE)
         await asyncio.sleep(seconds + RESULT_ROOM_SECONDS)
 
 

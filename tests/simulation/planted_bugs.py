@@ -12,9 +12,9 @@ from meshq.core.delivery.decisions import Completion
 from meshq.core.http.messages import HttpResponse
 from meshq.core.jobs.values import ValuesStatus
 from meshq.core.protocol import topology
-from meshq.registry.embedded.functions import FunctionLibrary
-from meshq.registry.redis.scripts import build_library
-from meshq.registry.redis.store.job_prelude import build_job_script
+from meshq.redis.embedded.functions import FunctionLibrary
+from meshq.redis.library import build_library
+from meshq.redis.store_prelude import build_job_script
 from meshq_sidecar.inbound.admission.controller import Admission, Slot
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
@@ -48,7 +48,7 @@ def _plant_in_lua(check: Check, scenario: Scenario, correct: str, wrong: str) ->
         assert old in source, f"the scripts no longer contain {correct!r}"
         return FunctionLibrary(source.replace(old, new))
 
-    return PlantedBug(check, scenario, "meshq.registry.embedded.server.load_library", load_library)
+    return PlantedBug(check, scenario, "meshq.redis.embedded.server.load_library", load_library)
 
 
 async def _skip(*_: object) -> None:

@@ -1,7 +1,7 @@
 """Records what an operator would find in Redis after a run."""
 
 from meshq.core.delivery.idempotency import DAY_SECONDS
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock
 from meshq_sidecar.api.jobs.sent_jobs import SIGNING_KEY_TTL_SECONDS

@@ -12,11 +12,11 @@ from meshq.core.registry.instances import InstanceState
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.settings import Settings, load_settings, with_instance_defaults
+from meshq.store.client import RedisStore
 from meshq_sidecar.app import Sidecar
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RawResponse, connected, echo, running_server

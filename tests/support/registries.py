@@ -5,10 +5,10 @@ import asyncio
 from meshq.core.registry.instances import LEASE_TTL_MS
 from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import Clock, RegistryUnavailableError
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
+from meshq.store.client import RedisStore
 from tests.support.servers.processes import wait_for
 
 

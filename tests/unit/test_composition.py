@@ -47,10 +47,8 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
         "meshq.registry.redis.registry.RedisRegistry": lambda redis, mesh: mock.registry(
             *redis.args, mesh, **redis.kwargs
         ),
-        "meshq.registry.redis.store.client.RedisStore": lambda redis, mesh: mock.store(
-            *redis.args, mesh, **redis.kwargs
-        ),
-        "meshq.registry.redis.client.remote.RemoteRedis": call,
+        "meshq.store.client.RedisStore": lambda redis, mesh: mock.store(*redis.args, mesh, **redis.kwargs),
+        "meshq.redis.remote.RemoteRedis": call,
         "meshq.broker.rabbitmq.management.ManagementQueueStats": mock.management,
         "meshq.backends.ReloadingTlsContext": lambda files: files,
         "meshq.backends.create_tracer": mock.spans,

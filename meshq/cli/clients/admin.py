@@ -31,9 +31,9 @@ from meshq.core.names import format_service
 from meshq.core.protocol.existing_queues import describe_auto_delete
 from meshq.kube.access.policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from meshq.policies.access_policy import AccessPolicy
+from meshq.redis import url as redis_url
+from meshq.redis.errors import URL_ENV_VAR
 from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin, UserDifference
-from meshq.registry.redis.client import url as redis_url
-from meshq.registry.redis.client.errors import URL_ENV_VAR
 from meshq.registry.redis.durability import check_durability
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.clock import SystemClock

@@ -104,7 +104,7 @@ async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> 
 @operator_router.get("/v1/job-counts", responses=error_responses(404))
 async def count_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> dict[str, int]:
     """Return the number of jobs in each state."""
-    counts = await mesh.job_admin.get_store().count_jobs(await _build_query(filters, mesh), mesh.clock.mesh_ms())
+    counts = await mesh.job_admin.get_store().jobs.count_jobs(await _build_query(filters, mesh), mesh.clock.mesh_ms())
     return {state.value: count for state, count in counts.items()}
 
 
@@ -130,7 +130,7 @@ async def get_job_stats(filters: Annotated[JobStatsFilters, Query()], mesh: Mesh
         since_ms = max(0, parse_since(filters.since, now_ms))
     query = JobQuery(filters.service or "", since_ms=since_ms, namespace=filters.namespace or "")
     age_ms = snapshot.epoch_age_ms if mesh.history_started_ms is None else max(0, now_ms - mesh.history_started_ms)
-    return await compute_job_stats(mesh.store, query, major=filters.major, now_ms=now_ms, data_age_ms=age_ms)
+    return await compute_job_stats(mesh.store.jobs, query, major=filters.major, now_ms=now_ms, data_age_ms=age_ms)
 
 
 async def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:
@@ -188,7 +188,9 @@ async def get_job(job: MessageId, options: Annotated[JobTreeOptions, Query()], m
 async def get_job_result(job: MessageId, mesh: Mesh, request: Request, reveal: RevealParam = False) -> Any:
     """Return the result of a job that has succeeded or failed, while it is stored. A 404 gives the reason."""
     authorize_reveal(request, reveal)
-    return describe_result(await read_result(mesh.store, await mesh.job_admin.find(job), mesh.clock.mesh_ms()), reveal)
+    return describe_result(
+        await read_result(mesh.store.jobs, await mesh.job_admin.find(job), mesh.clock.mesh_ms()), reveal
+    )
 
 
 @operator_router.get(
@@ -201,7 +203,7 @@ async def download_job_result(job: MessageId, mesh: Mesh, request: Request, reve
     if not authorize_reveal(request, reveal):
         raise problem_error(Code.BAD_REQUEST, "a result's whole body is not redacted: add reveal=true")
     listed_job = await mesh.job_admin.find(job)
-    result = await read_result(mesh.store, listed_job, mesh.clock.mesh_ms())
+    result = await read_result(mesh.store.jobs, listed_job, mesh.clock.mesh_ms())
     return to_response(await open_download(result, listed_job, mesh.body_store))
 
 
@@ -209,7 +211,7 @@ async def download_job_result(job: MessageId, mesh: Mesh, request: Request, reve
 async def get_job_data(job: MessageId, mesh: Mesh, request: Request, reveal: RevealParam = False) -> Any:
     """Return a job's values and output, and its request if it waits or is in a long backoff."""
     authorize_reveal(request, reveal)
-    return await describe_job_data(mesh.store, await mesh.job_admin.find(job), reveal)
+    return await describe_job_data(mesh.store.jobs, mesh.store.job_data, await mesh.job_admin.find(job), reveal)
 
 
 @change_router.post(

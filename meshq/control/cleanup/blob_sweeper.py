@@ -33,7 +33,7 @@ class OperatorBlobSweeper(BlobSweeper):
 
         await self._sweep_objects(list_results())
         for writer in sorted(writers):
-            if retention := await self.sources.store.get_offset(format_sweep_request_name(writer)):
+            if retention := await self.sources.store.named_values.get_offset(format_sweep_request_name(writer)):
                 await replace(self, service=writer, retention=retention).sweep()
         all_queues = await self.list_queues()
         if not all_queues:

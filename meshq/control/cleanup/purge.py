@@ -48,11 +48,12 @@ from meshq.interfaces import (
     BrowseResult,
     Clock,
     Delivery,
+    JobDataStore,
+    JobStore,
     Publication,
     PublishOutcome,
     QueueStats,
     RegistryUnavailableError,
-    Store,
     StoreUnavailableError,
 )
 from meshq.messaging.durable.body_store import BodyStore
@@ -123,7 +124,8 @@ class Purge:
     broker: Broker
     publisher: Publisher
     registry_cache: RegistryCache
-    store: Store
+    job_store: JobStore
+    job_data: JobDataStore
     body_store: BodyStore
     clock: Clock
     started_ms: int
@@ -201,7 +203,7 @@ class Purge:
 
     async def _count_other_jobs(self, majors: Sequence[int]) -> None:
         try:
-            counts = await self.store.count_waiting_jobs(JobQuery(service=self.service), self.started_ms)
+            counts = await self.job_store.count_waiting_jobs(JobQuery(service=self.service), self.started_ms)
         except StoreUnavailableError as error:
             self._errors.append(f"cannot count the limited and delayed jobs: {error}")
             return
@@ -213,14 +215,14 @@ class Purge:
     async def _cancel_other_jobs(self, majors: Sequence[int] | None, deadline: float) -> None:
         """Cancel the jobs that still wait after the queues were purged. `majors` is None for the whole service."""
         query = JobQuery(service=self.service, states=UNFINISHED_STATES - {JobState.RUNNING})
-        async for page in iter_job_pages(self.store, query, self.started_ms):
+        async for page in iter_job_pages(self.job_store, query, self.started_ms):
             self._check_deadline(deadline)
             jobs = [job for job in page.jobs if self._should_cancel(job.record, majors)]
             # A cancellation is kept until its message is delivered, so that of a lost job would occupy Redis for weeks.
             lost_jobs = [job for job in jobs if _is_lost(job.record)]
             waiting_jobs = [job for job in jobs if not _is_lost(job.record)]
-            await update_jobs(self.store, lost_jobs, Report(state=JobState.CANCELLED, overrides_lease=True))
-            await cancel_jobs(self.store, waiting_jobs, CANCELLED_BY_PURGE)
+            await update_jobs(self.job_store, lost_jobs, Report(state=JobState.CANCELLED, overrides_lease=True))
+            await cancel_jobs(self.job_store, waiting_jobs, CANCELLED_BY_PURGE)
             self._other_job_count += len(jobs)
             self._gap_notices = describe_gaps(page.gaps)  # the last page has those of the whole history
 
@@ -303,8 +305,10 @@ class Purge:
             if request is not None and self._is_genuine(request, delivery):
                 genuine.append((request, delivery))
         genuine_requests = await self._omit_leftovers(genuine)
-        await record_purged(self.store, self.service, genuine_requests)
-        await asyncio.gather(*(delete_values(self.store, self.service, request) for request in genuine_requests))
+        await record_purged(self.job_store, self.service, genuine_requests)
+        await asyncio.gather(
+            *(delete_values(self.job_store, self.job_data, self.service, request) for request in genuine_requests)
+        )
         if topology.is_call_queue(queue):
             # A caller does not know that its call has been moved here from a stopped major version.
             for call_queue in self._call_queues:
@@ -322,7 +326,9 @@ class Purge:
         now_ms = self.clock.mesh_ms()
         are_leftovers = await asyncio.gather(
             *(
-                is_leftover(self.store, self.service, request, now_ms, is_redelivered=delivery.redelivered)
+                is_leftover(
+                    self.job_store, self.job_data, self.service, request, now_ms, is_redelivered=delivery.redelivered
+                )
                 for request, delivery in messages
             )
         )

@@ -105,7 +105,9 @@ class VersionRetirer:
         live_stats = add_overflows(live_stats, await self.registry_cache.get_overflows([version.service]))
         callers = await self.registry_cache.registry.reports.get_callers(version.service)
         now_ms = _estimate_registry_time_ms(snapshot, self.clock)
-        job_counts = await self.get_store().count_waiting_jobs(JobQuery(service=version.service), now_ms - DUE_GRACE_MS)
+        job_counts = await self.get_store().jobs.count_waiting_jobs(
+            JobQuery(service=version.service), now_ms - DUE_GRACE_MS
+        )
         since_ms = now_ms - min_idle_ms
         obstacles = [
             *find_instance_obstacles(version.major, service),

@@ -46,6 +46,7 @@ from meshq.interfaces import (
     Broker,
     BrokerUnavailableError,
     Clock,
+    LeaseStore,
     Publication,
     QueueStats,
     Store,
@@ -112,10 +113,10 @@ class DeadLetterManager:
         self._has_operator_user = broker.user == names.OPERATOR_NAME
         """Whether this process has the operator's broker user. If so, the services have their own users too."""
         self._bodies = DeadLetterBodies(body_store or BodyStore(), has_operator_user=self._has_operator_user)
-        self._jobs = DeadLetterJobs(store, verifies_senders=self._has_operator_user)
+        self._jobs = DeadLetterJobs(store.jobs if store else None, verifies_senders=self._has_operator_user)
         self._tenant_levels = TenantLevels(broker, clock)
         self._queues = DeadLetterQueues(broker, self._get_snapshot_or_empty, list_queues)
-        self.operations = operations.DeadLetterOperations(store, clock)
+        self.operations = operations.DeadLetterOperations(store.named_values if store else None, clock)
 
     # --- listing ------------------------------------------------------------------------------------------------------
 
@@ -287,11 +288,11 @@ class DeadLetterManager:
 
     # --- the sweep ----------------------------------------------------------------------------------------------------
 
-    async def run_sweeps(self, store: Store, send: Handler[Publication, Acceptance], lease_owner: str) -> None:
+    async def run_sweeps(self, leases: LeaseStore, send: Handler[Publication, Acceptance], lease_owner: str) -> None:
         """Remove obsolete dead letters while their records exist, and fail unroutable jobs, until cancelled.
 
         Args:
-            store: Holds the lease that selects one replica.
+            leases: Holds the lease that selects one replica.
             send: Publishes a job's result.
             lease_owner: Identifies this replica.
         """
@@ -299,7 +300,7 @@ class DeadLetterManager:
         while True:
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
             with suppress(UnavailableError, StoreUnavailableError):
-                if await store.acquire_lease(
+                if await leases.acquire_lease(
                     f"sweep:meshq.{names.OPERATOR_NAME}.dead", lease_owner, SWEEP_INTERVAL_SECONDS
                 ):
                     queues = await self._queues.resolve(topic=None, namespace="")

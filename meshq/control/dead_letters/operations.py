@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from meshq.core.names import OPERATOR_NAME
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, NamedValueStore, StoreUnavailableError
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
 REPORT_INTERVAL_SECONDS = 1.0
@@ -55,7 +55,7 @@ class Operation:
 class DeadLetterOperations:
     """The operations of all replicas. `store` is None if there is no registry."""
 
-    def __init__(self, store: Store | None, clock: Clock) -> None:
+    def __init__(self, store: NamedValueStore | None, clock: Clock) -> None:
         self._store = store
         self._clock = clock
         self._running: dict[asyncio.Task[object], Operation] = {}

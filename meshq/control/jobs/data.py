@@ -9,19 +9,21 @@ from meshq.core.diagnostics.redaction import REDACTED, redact_body
 from meshq.core.jobs.record import ListedJob
 from meshq.core.jobs.values import Load
 from meshq.core.protocol.message import Request
-from meshq.interfaces import Store
+from meshq.interfaces import JobDataStore, JobStore
 from meshq.messaging.jobs.wake import decode_request
 
 
-async def describe_job_data(store: Store, job: ListedJob, reveal: bool) -> dict[str, Any]:
+async def describe_job_data(
+    job_store: JobStore, job_data: JobDataStore, job: ListedJob, reveal: bool
+) -> dict[str, Any]:
     """Return the JSON of `GET /v1/jobs/{job}/data`. Raises `StoreUnavailableError`."""
-    reply = await store.use_job_values(job.service, job.id, Load(min_opened_ms=job.record.opened_ms))
+    reply = await job_data.use_job_values(job.service, job.id, Load(min_opened_ms=job.record.opened_ms))
     values = {name: text if reveal else _redact_value(name, text) for name, text in reply.values.items()}
     request = None
     is_redacted = False
     if reply.copy:
         request, is_redacted = _describe_request(decode_request(job.service, reply.copy), reveal)
-    output = await describe_output(store, job, reveal)
+    output = await describe_output(job_store, job, reveal)
     is_redacted |= values != reply.values or any("redacted" in part for part in output)
     return {
         "request": request,

@@ -20,8 +20,9 @@ from meshq.interfaces import (
     Broker,
     BrokerUnavailableError,
     Clock,
+    JobDataStore,
+    JobStore,
     RegistryUnavailableError,
-    Store,
     StoreUnavailableError,
 )
 from meshq.messaging.jobs.cancelled_parents import CancelledParents
@@ -39,7 +40,8 @@ CANCELLED_PARENTS_CHECK_SECONDS = 2.0
 class JobHistoryTrimmer:
     """Evicts finished jobs while Redis is short of memory, and keeps a gap open while a job may wait without a record."""
 
-    store: Store
+    job_store: JobStore
+    job_data: JobDataStore
     broker: Broker
     registry_cache: RegistryCache
     clock: Clock
@@ -52,8 +54,8 @@ class JobHistoryTrimmer:
             try:
                 # One interval later, so that a sidecar that had just fetched such a job has extended its gap.
                 while closable_gaps:
-                    await self.store.close_gap(closable_gaps.pop())
-                gaps = await self.store.trim_histories()
+                    await self.job_store.close_gap(closable_gaps.pop())
+                gaps = await self.job_store.trim_histories()
                 closable_gaps = [gap for gap in gaps if not await self._may_be_waiting(gap)]
                 is_failing = False
             except (BrokerUnavailableError, RegistryUnavailableError, StoreUnavailableError) as error:
@@ -78,8 +80,8 @@ class JobHistoryTrimmer:
     async def _open_gaps(self, services: Iterable[str], delay_seconds: int) -> None:
         lost_until_ms = self.clock.mesh_ms() + 1000 * delay_seconds
         for service in services:  # the callers are unknown, so a cancellation also reads a service's own history
-            await self.store.update_jobs(service, service, {}, lost_until_ms=lost_until_ms)
-            await self.store.mark_data_loss(service)
+            await self.job_store.update_jobs(service, service, {}, lost_until_ms=lost_until_ms)
+            await self.job_data.mark_data_loss(service)
 
     async def _fetch_longest_delay(self) -> int:
         """Return the seconds within which every delayed message is due. All services share the delay queues.
@@ -117,19 +119,19 @@ class JobHistoryTrimmer:
         return not counts or any(counts.get(queue, 0) != 0 for queue in queues)
 
 
-async def keep_summaries_current(store: Store) -> None:
+async def keep_summaries_current(job_store: JobStore) -> None:
     """Read the newly finished jobs ahead of the requests that search them. Never returns."""
     while True:
         with suppress(StoreUnavailableError):  # the requests report it
-            await store.refresh_job_summaries()
+            await job_store.refresh_job_summaries()
         await asyncio.sleep(SUMMARY_INTERVAL_SECONDS)
 
 
-async def cancel_children_of_all_services(store: Store, registry_cache: RegistryCache, clock: Clock) -> None:
+async def cancel_children_of_all_services(job_store: JobStore, registry_cache: RegistryCache, clock: Clock) -> None:
     """Pass cancellations on to child jobs, which a service without a running instance cannot do. Never returns."""
     parents: dict[str, CancelledParents] = {}
     while True:
         await asyncio.sleep(CANCELLED_PARENTS_CHECK_SECONDS)
         services = registry_cache.snapshot.services
-        parents = {name: parents.get(name) or CancelledParents(store, clock, name) for name in services}
+        parents = {name: parents.get(name) or CancelledParents(job_store, clock, name) for name in services}
         await asyncio.gather(*(each.cancel_children() for each in parents.values()))

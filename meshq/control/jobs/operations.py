@@ -64,7 +64,7 @@ class JobAdmin:
         # Request one extra job, to find out whether there is a next page.
         extended_query = query._replace(limit=query.limit + 1)
         if is_flat:
-            jobs, gaps = await self.get_store().list_jobs(extended_query, now_ms)
+            jobs, gaps = await self.get_store().jobs.list_jobs(extended_query, now_ms)
             notices = describe_gaps(gaps)
         else:
             jobs, notices = await self._list_jobs(extended_query, now_ms)
@@ -85,7 +85,7 @@ class JobAdmin:
 
     async def describe(self, jobs: list[ListedJob], reveal: bool = False) -> list[dict[str, Any]]:
         """Return the JSON of each job."""
-        earlier_ids = await read_earlier_ids(self.get_store(), jobs)
+        earlier_ids = await read_earlier_ids(self.get_store().jobs, jobs)
         return await self._describe(jobs, earlier_ids, reveal)
 
     async def _describe(self, jobs: list[ListedJob], earlier_ids: set[str], reveal: bool) -> list[dict[str, Any]]:
@@ -109,12 +109,12 @@ class JobAdmin:
         if query.parent or query.before.startswith(CHILD_CURSOR_PREFIX):
             child_cursor = query.before.removeprefix(CHILD_CURSOR_PREFIX)
         else:
-            top_level = await self.get_store().list_jobs(query._replace(is_child=False), now_ms)
+            top_level = await self.get_store().jobs.list_jobs(query._replace(is_child=False), now_ms)
             jobs += top_level.jobs
             notices += describe_gaps(top_level.gaps)
         if len(jobs) < query.limit and query.is_child is not False:
             child_query = query._replace(is_child=True, before=child_cursor, limit=query.limit - len(jobs))
-            children = await self.get_store().list_jobs(child_query, now_ms)
+            children = await self.get_store().jobs.list_jobs(child_query, now_ms)
             jobs += children.jobs
             # An unreadable record counts as a top-level job, so that listing has it or has reported it.
             notices += describe_gaps(
@@ -149,7 +149,7 @@ class JobAdmin:
         if not job.record.has_children:
             return JobListing([], HistoryGaps())
         query = JobQuery(root=job.record.root or job.id, limit=MAX_LOADED_JOBS)
-        return await self.get_store().list_jobs(query, self.clock.mesh_ms())
+        return await self.get_store().jobs.list_jobs(query, self.clock.mesh_ms())
 
     async def find(self, id_or_prefix: str) -> ListedJob:
         """Return the job with this ID or unique ID prefix.
@@ -160,12 +160,14 @@ class JobAdmin:
         """
         if len(id_or_prefix) < MIN_ID_PREFIX_LENGTH:
             raise NotFoundError(f"job {id_or_prefix} not found{format_short_id_hint([id_or_prefix])}")
-        if job := await self.get_store().find_job(id_or_prefix):  # the history may have evicted it, but not its result
+        if job := await self.get_store().jobs.find_job(
+            id_or_prefix
+        ):  # the history may have evicted it, but not its result
             return job
         # A service can write any number of records with another job's ID. So read all matches, and prefer the genuine
         # ones: a job's ID starts with a hash that covers its caller and its callee.
         query = JobQuery(id_prefix=id_or_prefix, limit=MAX_LOADED_JOBS)
-        jobs, gaps = await self.get_store().list_jobs(query, self.clock.mesh_ms())
+        jobs, gaps = await self.get_store().jobs.list_jobs(query, self.clock.mesh_ms())
         if genuine_jobs := [job for job in jobs if is_job_between(job.id, job.caller, job.service)]:
             jobs = genuine_jobs
         if not jobs:
@@ -187,11 +189,11 @@ class JobAdmin:
         """
         job = await self.find(id_or_prefix)
         store = self.get_store()
-        if not await wake_job(store, publish, job):
+        if not await wake_job(store.jobs, store.job_data, publish, job):
             state = job.record.get_state(self.clock.mesh_ms())
             raise ConflictError(f"job {shorten_id(job.id)} was not woken (state: {state}): {NOT_WAKEABLE_DETAIL}")
         with suppress(StoreUnavailableError):  # the job has been woken anyway
-            job = job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
+            job = job._replace(record=await store.jobs.get_job(job.service, job.caller, job.id) or job.record)
         return job
 
     async def cancel(self, id_or_prefix: str) -> ListedJob | None:
@@ -210,15 +212,15 @@ class JobAdmin:
         outcome = await self._cancel_record(job)
         tree, gaps = await self._list_tree(job)
         now_ms = self.clock.mesh_ms()
-        descendants = await prepare_cancellation(store, [job], tree, now_ms, has_unreadable=gaps.has_unreadable)
+        descendants = await prepare_cancellation(store.jobs, [job], tree, now_ms, has_unreadable=gaps.has_unreadable)
         unfinished = [child for child in descendants if not child.record.is_finished]
-        await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
+        await cancel_jobs(store.jobs, unfinished, CANCELLED_BY_OPERATOR)
         if outcome is CancelOutcome.FINISHED and not (unfinished or gaps.has_unreadable):
             short_id = shorten_id(job.id)
             raise ConflictError(f"job {short_id} has already finished: `meshq jobs show {short_id}` shows its outcome")
         if outcome is not CancelOutcome.REQUESTED:
             return None
-        return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
+        return job._replace(record=await store.jobs.get_job(job.service, job.caller, job.id) or job.record)
 
     async def _cancel_record(self, job: ListedJob) -> CancelOutcome:
         record = job.record
@@ -228,7 +230,7 @@ class JobAdmin:
             return CancelOutcome.FINISHED
         try:
             return await cancel_job(
-                self.get_store(), job.service, job.caller, job.id, CANCELLED_BY_OPERATOR, record.created_ms
+                self.get_store().jobs, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR, record.created_ms
             )
         except StoreDataError:
             if not record.is_finished:
@@ -237,7 +239,7 @@ class JobAdmin:
 
     async def cancel_matching(self, query: JobQuery, *, dry_run: bool) -> dict[str, Any]:
         """Cancel every unfinished job that matches, and what it sends. Return the JSON of the counts."""
-        cancellation = FilterCancellation(self.get_store(), self.clock, query)
+        cancellation = FilterCancellation(self.get_store().jobs, self.clock, query)
         return await (cancellation.preview() if dry_run else cancellation.run())
 
 

@@ -10,7 +10,7 @@ from meshq.core.diagnostics.display import display_message
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.output import MAX_OUTPUT_BYTES, OutputPosition
 from meshq.core.jobs.record import ListedJob
-from meshq.interfaces import Store, StoreDataError
+from meshq.interfaces import JobStore, StoreDataError
 
 MAX_READ_BYTES = 2 * MAX_OUTPUT_BYTES
 """Only a forged output is larger, or one that restarts while it is read."""
@@ -22,7 +22,7 @@ class _Entry(msgspec.Struct, frozen=True, kw_only=True):
     reset: bool = False
 
 
-async def describe_output(store: Store, job: ListedJob, reveal: bool) -> list[dict[str, Any]]:
+async def describe_output(store: JobStore, job: ListedJob, reveal: bool) -> list[dict[str, Any]]:
     """Return the JSON of each part, without what has been reset. Raises `StoreUnavailableError`."""
     parts = defaultdict[str, list[bytes]](list)
     async for entry in _read_entries(store, job):
@@ -39,7 +39,7 @@ async def describe_output(store: Store, job: ListedJob, reveal: bool) -> list[di
     return rows
 
 
-async def _read_entries(store: Store, job: ListedJob) -> AsyncIterator[_Entry]:
+async def _read_entries(store: JobStore, job: ListedJob) -> AsyncIterator[_Entry]:
     position = OutputPosition()
     size = 0
     while size < MAX_READ_BYTES and (page := await store.read_job_output(job.service, job.caller, job.id, position)):

@@ -7,10 +7,10 @@ from contextlib import suppress
 
 from meshq.core.jobs.limits import Allowance, AllowanceAction
 from meshq.core.protocol import frames
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import LimitStore, StoreUnavailableError
 
 
-async def write_permit(store: Store, permit: frames.Permit) -> None:
+async def write_permit(store: LimitStore, permit: frames.Permit) -> None:
     """Apply an authenticated sidecar's update. If Redis is down, the sidecar repeats it."""
     allowances = [
         Allowance(name, interval_ms=0, concurrency=concurrency, description="")

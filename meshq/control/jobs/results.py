@@ -10,7 +10,7 @@ from meshq.core.jobs.results import Result, decode_result, get_result_blob
 from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import BlobError, BlobMissingError, Store, StoreDataError
+from meshq.interfaces import BlobError, BlobMissingError, JobStore, StoreDataError
 from meshq.messaging.durable.body_store import BodyStore
 
 _DOWNLOAD_HEADERS = (
@@ -21,7 +21,7 @@ _DOWNLOAD_HEADERS = (
 )
 
 
-async def read_result(store: Store, job: ListedJob, now_ms: int) -> Result:
+async def read_result(store: JobStore, job: ListedJob, now_ms: int) -> Result:
     """Return a job's result.
 
     Raises:

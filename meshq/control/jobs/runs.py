@@ -9,7 +9,7 @@ from contextlib import suppress
 from math import inf
 
 from meshq.core.jobs.record import ListedJob
-from meshq.interfaces import Store, StoreDataError
+from meshq.interfaces import JobStore, StoreDataError
 
 MAX_ANCESTORS = 16
 """How many ancestors of a job are read. A caller can name any job as the parent, so parents can form a cycle."""
@@ -24,7 +24,7 @@ def find_earlier_descendants(root: ListedJob, descendants: Iterable[ListedJob]) 
     return {job_id for job_id, start_ms in run_starts.items() if start_ms == inf}
 
 
-async def read_earlier_ids(store: Store, jobs: Sequence[ListedJob]) -> set[str]:
+async def read_earlier_ids(store: JobStore, jobs: Sequence[ListedJob]) -> set[str]:
     """Return the IDs of the jobs that belong to an earlier run. Raises `StoreUnavailableError`."""
     parents = list({(job.caller, job.record.parent) for job in jobs if job.record.parent})
     starts = await asyncio.gather(*(_read_run_start(store, *parent, MAX_ANCESTORS) for parent in parents))
@@ -32,7 +32,7 @@ async def read_earlier_ids(store: Store, jobs: Sequence[ListedJob]) -> set[str]:
     return {job.id for job in jobs if _is_earlier(job, run_starts.get((job.caller, job.record.parent)))}
 
 
-async def _read_run_start(store: Store, service: str, job_id: str, max_reads: int) -> float | None:
+async def _read_run_start(store: JobStore, service: str, job_id: str, max_reads: int) -> float | None:
     """Return when the job's present run began: infinity if it belongs to an earlier run itself, None if it is unknown."""
     job = None
     if job_id and max_reads:

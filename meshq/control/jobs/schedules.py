@@ -47,7 +47,7 @@ async def set_schedule_paused(
     pause = SchedulePause(changed_ms=mesh.clock.mesh_ms(), is_paused=is_paused, reason=reason)
     if mesh.scheduler is not None:  # otherwise it could restore a lost pause after the resumption
         await mesh.scheduler.sync_pauses()
-    await write_pause(mesh.store, service, name, pause)
+    await write_pause(mesh.store.named_values, service, name, pause)
     if mesh.scheduler is not None:
         await mesh.scheduler.sync_pauses()
     return await _describe(mesh, service, schedule)
@@ -68,14 +68,14 @@ async def _find(mesh: ControlledMesh, service: str, name: str) -> Schedule:
 
 async def _describe(mesh: ControlledMesh, service: str, schedule: Schedule) -> dict[str, Any]:
     now_ms = mesh.clock.mesh_ms()
-    pause = await sync_pause(mesh.store, service, schedule.name, known=None)
+    pause = await sync_pause(mesh.store.named_values, service, schedule.name, known=None)
     stored_cursor = None
     job = None
     error = ""
     try:
-        stored_cursor = await read_cursor(mesh.store, service, schedule)
+        stored_cursor = await read_cursor(mesh.store.named_values, service, schedule)
         if stored_cursor is not None and stored_cursor.last_job_id:
-            job = await mesh.store.get_job(service, service, stored_cursor.last_job_id)
+            job = await mesh.store.jobs.get_job(service, service, stored_cursor.last_job_id)
     except StoreDataError as data_error:
         error = str(data_error)
     cursor = stored_cursor or Cursor(started_ms=now_ms)

@@ -12,7 +12,7 @@ from meshq.core.jobs.stats import JobStats, SampledJobs, StatsByPattern
 from meshq.core.names import format_service, service_as_fields
 from meshq.core.parsing.units import format_duration_ms
 from meshq.core.registry.views import format_unix_ms
-from meshq.interfaces import Store
+from meshq.interfaces import JobStore
 
 MAX_SCANNED_JOBS = 100_000
 
@@ -24,7 +24,7 @@ _NOT_READ = "there are too many older jobs to read"
 
 
 async def compute_job_stats(
-    store: Store, query: JobQuery, *, major: int | None, now_ms: int, data_age_ms: int
+    store: JobStore, query: JobQuery, *, major: int | None, now_ms: int, data_age_ms: int
 ) -> dict[str, Any]:
     """Return the JSON of `GET /v1/job-stats`.
 

@@ -17,7 +17,7 @@ from meshq.core.jobs.result_room import WAITS_TO_FINISH
 from meshq.core.jobs.updates import JOB_LEASE_MS, KEY_TTL_MS
 
 CLAIM_PREFIX = "job:"
-"""Followed by a job's ID, it is the owner of a claimed key. lua/store/acquire_key.lua tests for it."""
+"""Followed by a job's ID, it is the owner of a claimed key. store/lua/acquire_key.lua tests for it."""
 CLAIM_TTL_SECONDS = RetentionLimits().unfinished_job_ttl
 """A claim is not renewed, so it must outlast any attempt."""
 _SUCCESS_REGEX = re.compile(rb"[0-9]{1,15} ([0-9]{1,15}) ([0-9]{1,3}) ([!-~]+) ([0-9a-f]+)")
@@ -39,7 +39,7 @@ class KeySuccess(NamedTuple):
 
 
 def parse_key_success(value: bytes) -> KeySuccess | None:
-    """Parse an entry of lua/store/job/key.lua. Return None if no job has succeeded yet."""
+    """Parse an entry of store/lua/job/key.lua. Return None if no job has succeeded yet."""
     if (match := _SUCCESS_REGEX.match(value)) is None:
         return None
     finished_ms, status, job_id, credentials_hash = match.groups()

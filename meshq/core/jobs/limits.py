@@ -10,7 +10,7 @@ The dispatcher reserves the allowances for the next job, and *wakes* it (docs/in
 A job that waits for another lends its permits to deeper jobs, those that a longer chain of jobs has sent. Keeping them would
 deadlock, and releasing them would let any number of parents start. It lends them to all jobs only if they hold up the awaited one.
 
-lua/store/use_allowances.lua implements these rules.
+store/lua/use_allowances.lua implements these rules.
 """
 
 import re
@@ -135,7 +135,7 @@ def get_depth(job: Request) -> int:
 
 
 class AllowanceAction(StrEnum):
-    """What `Store.use_allowances` does. The first five apply to all of a job's allowances, or are refused."""
+    """What `LimitStore.use_allowances` does. The first five apply to all of a job's allowances, or are refused."""
 
     TAKE = "take"  # start a new job, unless others are waiting
     TAKE_WOKEN = "take-woken"  # start a woken job, which ends a reservation

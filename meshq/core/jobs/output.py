@@ -68,7 +68,7 @@ class OutputBatch(NamedTuple):
 
 
 class AppendOutcome(StrEnum):
-    """The reply of lua/store/append_job_output.lua."""
+    """The reply of store/lua/append_job_output.lua."""
 
     APPENDED = "appended"
     TOO_LARGE = "too-large"  # the output would exceed MAX_OUTPUT_BYTES

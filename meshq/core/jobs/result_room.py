@@ -25,7 +25,7 @@ REMEDIES = (
 
 
 class ResultClass(StrEnum):
-    """Selects the rule that limits a result (lua/store/reserve_quota.lua)."""
+    """Selects the rule that limits a result (store/lua/reserve_quota.lua)."""
 
     LARGE = "large"  # limited by the storage quota
     SMALL = "small"  # limited by Redis's memory

@@ -53,7 +53,7 @@ class JobSample(Struct, frozen=True, eq=False, gc=False):
 
 
 class SampledJobs(NamedTuple):
-    """One page of `Store.sample_jobs`, from one of a service's histories."""
+    """One page of `JobStore.sample_jobs`, from one of a service's histories."""
 
     service: str
     samples: Counter[JobSample]

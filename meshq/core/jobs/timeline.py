@@ -28,7 +28,7 @@ class SpanKind(StrEnum):
 
 
 class AttemptOutcome(StrEnum):
-    """How an attempt has ended. lua/store/job/ writes these values."""
+    """How an attempt has ended. store/lua/job/ writes these values."""
 
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -155,7 +155,7 @@ def list_attempts(record: JobRecord, now_ms: int) -> list[RecordedAttempt]:
 
 
 def _decode_past_attempts(text: str) -> Iterator[RecordedAttempt]:
-    """Read the entries that `add_past_attempt` in lua/store/job/record.lua has written."""
+    """Read the entries that `add_past_attempt` in store/lua/job/record.lua has written."""
     for match in filter(None, map(_ATTEMPT_REGEX.fullmatch, text.split(";"))):
         start, number, queue_wait, duration, outcome, status, child_waits = match.groups()
         started_ms = int(start)

@@ -10,7 +10,7 @@ The process with the lease is the *holder*. A finished job is restarted by a dea
 Three parties write to a job's record: the caller's sidecar, the instance that holds its message, and anyone who cancels
 it. Most commands are written in the background, so they can arrive in any order, and each can create the record.
 
-The scripts in lua/store/job/ apply the commands. Times are in mesh time (Unix milliseconds). A field without a
+The scripts in store/lua/job/ apply the commands. Times are in mesh time (Unix milliseconds). A field without a
 description sets the record's field of the same name.
 """
 
@@ -257,7 +257,7 @@ def has_large_result(update: JobUpdate) -> bool:
 
 
 class StartDecision(Enum):
-    """Whether a message may start an attempt of its job. Only the scripts in lua/store/job/ decide that."""
+    """Whether a message may start an attempt of its job. Only the scripts in store/lua/job/ decide that."""
 
     START = "start"
     ELSEWHERE = "elsewhere"  # another copy of the job's message is running, or waiting for its retry

@@ -5,7 +5,7 @@ values. A job waits for one by ending its attempt, and is then *suspended*: its 
 *timer*, and carries the values. Redis keeps a *copy* of that message, whose publication *wakes* the job.
 
 Redis and the timer hold the same *fields*: `<name>` has a value's JSON text, and `@<name>` the times of its wait.
-lua/store/use_job_values.lua applies the commands.
+store/lua/use_job_values.lua applies the commands.
 """
 
 from enum import Enum

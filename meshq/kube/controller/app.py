@@ -33,10 +33,9 @@ from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
+from meshq.redis.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.registry.redis.administration import RedisUserAdmin
-from meshq.registry.redis.client.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import METRICS_CONTENT_TYPE, ComponentMetrics
@@ -44,6 +43,7 @@ from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
 from meshq.settings.loader import parse_values
+from meshq.store.client import RedisStore
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ class Controller:
 
         shared_snapshot = SharedSnapshot(self._registry)
         cluster = Cluster(api, metadata_api, on_change, self._cluster_name)
-        name_lease = NameLease(cluster, self._store, self._users, self._clock, on_change)
+        name_lease = NameLease(cluster, self._store.leases, self._users, self._clock, on_change)
         deletions = DeletionLog(cluster, self._options.namespace, cleanup_due.set)
         provisioner = Provisioner(cluster, self._users, deletions, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())

@@ -125,7 +125,9 @@ class NamespaceCleaner:
             # Each step needs the names that the later ones remove, and callers stop sending before the queues go.
             await self._delete_replay_positions(record, queues)
             if not any(stats.ready and parse_results_service(stats.queue) for stats in all_stats):
-                await self.store.delete_signing_keys(service)  # without them, a waiting result would count as forged
+                await self.store.signing_keys.delete_signing_keys(
+                    service
+                )  # without them, a waiting result would count as forged
             await self._deregister(record)
             await self._remove_queues(queues, broker)
         except _PostponedError as error:
@@ -134,7 +136,9 @@ class NamespaceCleaner:
         return True
 
     async def _require_stopped(self, service: str) -> ServiceRecord:
-        waiting = await self.store.count_waiting_jobs(JobQuery(service=service), self.clock.mesh_ms() - DUE_GRACE_MS)
+        waiting = await self.store.jobs.count_waiting_jobs(
+            JobQuery(service=service), self.clock.mesh_ms() - DUE_GRACE_MS
+        )
         if any(jobs.delayed for jobs in waiting):
             raise _PostponedError("it has delayed jobs")
         snapshot = await self.shared_snapshot.read()
@@ -149,7 +153,7 @@ class NamespaceCleaner:
         for queue, major in product(filter(parse_subscription_queue, queues), majors):
             spec = ReplaySpec(log_stream="", queue=queue, event_topic="", start_position="first", major=major)
             for key in spec.position_keys:
-                await self.store.delete_offset(key)
+                await self.store.named_values.delete_offset(key)
 
     async def _deregister(self, record: ServiceRecord) -> None:
         service = record.name

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, LeaseStore, StoreUnavailableError
 from meshq.kube.controller.cluster import Cluster, Condition, ErrorLog
 from meshq.kube.controller.users import ServerUsers
 
@@ -26,7 +26,7 @@ class NameLease:
     """Keeps `Cluster.name_failure` up to date, and calls `on_change` when it changes."""
 
     def __init__(
-        self, cluster: Cluster, store: Store, users: ServerUsers, clock: Clock, on_change: Callable[[object], None]
+        self, cluster: Cluster, store: LeaseStore, users: ServerUsers, clock: Clock, on_change: Callable[[object], None]
     ) -> None:
         self._cluster = cluster
         self._store = store

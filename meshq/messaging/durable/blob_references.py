@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 QUIET_RECORD_TTL_SECONDS = 7 * 86400.0
 _NOT_EMPTY = 0
-"""Stored in place of the time since which queues have been empty. `Store.put_offset` stores any named integer."""
+"""Stored in place of the time since which queues have been empty. `NamedValueStore.put_offset` stores any named integer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,8 +124,8 @@ class BlobReferences:
             now = self.sources.clock.mesh_ms() // 1000
             empty_since = _NOT_EMPTY
             if await self._is_empty(key, holder, may_be_delayed):
-                empty_since = await store.get_offset(name) or now
-            await store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
+                empty_since = await store.named_values.get_offset(name) or now
+            await store.named_values.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
             self._is_quiet[group] = empty_since != _NOT_EMPTY and now - empty_since >= self.quiet_seconds
         return self._is_quiet[group]
 
@@ -160,12 +160,12 @@ class BlobReferences:
         store = self.sources.store
         query = JobQuery(service=recipient, caller=self.writer)
         now_ms = self.sources.clock.mesh_ms()
-        if await store.count_waiting_jobs(query, now_ms) or await store.has_lost_data(self.writer):
+        if await store.jobs.count_waiting_jobs(query, now_ms) or await store.job_data.has_lost_data(self.writer):
             return True
         # A job that has waited for weeks can run during two sweeps, and then wait again. Younger jobs have young objects.
         before = format_cursor_time(now_ms - round(self.retention * 1000 / 2))
         old_jobs = query._replace(states=UNFINISHED_STATES - {JobState.UNKNOWN}, before=before, limit=1)
-        return bool((await store.list_jobs(old_jobs, now_ms)).jobs)
+        return bool((await store.jobs.list_jobs(old_jobs, now_ms)).jobs)
 
     async def _has_receipt(self, key: BlobKey, holder: _Holder) -> bool:
         if not holder.gets_events_once:
@@ -189,9 +189,9 @@ class BlobReferences:
             if (messages := self._dead_messages[queue]) is None:
                 return True
             if key.message_prefix.encode() in messages:
-                await self.sources.store.put_offset(name, offset=1, ttl_seconds=2 * self.quiet_seconds)
+                await self.sources.store.named_values.put_offset(name, offset=1, ttl_seconds=2 * self.quiet_seconds)
                 return True
-        return await self.sources.store.get_offset(name) is not None
+        return await self.sources.store.named_values.get_offset(name) is not None
 
     async def _read_dead_letters(self, queue: str) -> set[bytes] | None:
         """Ask the broker itself, because a reported length of 0 may mean that another process is reading the queue."""

@@ -61,7 +61,7 @@ class BlobSweeper:
         await asyncio.sleep(FIRST_SWEEP_SECONDS)
         while True:
             try:
-                if await self.sources.store.acquire_lease(
+                if await self.sources.store.leases.acquire_lease(
                     f"sweep:meshq.{self.service}.blobs", owner, SWEEP_INTERVAL_SECONDS
                 ):
                     await self._sweep_all()
@@ -75,7 +75,7 @@ class BlobSweeper:
             # The control API cannot see a spool, so it may sweep for such a service only while that is running.
             ttl_seconds = 2 * SWEEP_INTERVAL_SECONDS if self.has_spool else SWEEP_REQUEST_TTL_SECONDS
             name = format_sweep_request_name(self.service)
-            await self.sources.store.put_offset(name, round(self.retention), ttl_seconds)
+            await self.sources.store.named_values.put_offset(name, round(self.retention), ttl_seconds)
         await self.sweep()
 
     async def sweep(self) -> None:
@@ -143,7 +143,7 @@ class BlobSweeper:
         """Return whether this installation has no use for an object that `is_plain_result`."""
         try:
             return self._get_age(info) >= MIN_RESULT_AGE_SECONDS and not await is_current_result(
-                self.sources.store, key
+                self.sources.store.jobs, key
             )
         except StoreDataError:  # the job's record is unreadable
             return False
@@ -153,7 +153,7 @@ class BlobSweeper:
 
         A job with an idempotency key can have the same ID in two installations, so a record alone does not show that.
         """
-        record, result = await self.sources.store.get_result(key.writer, key.recipient, key.message_id)
+        record, result = await self.sources.store.jobs.get_result(key.writer, key.recipient, key.message_id)
         if record is None or not record.is_finished or result is not None:
             return False
         return info.modified_at < record.finished_ms / 1000 + MIN_RESULT_AGE_SECONDS

@@ -15,7 +15,7 @@ from meshq.core.jobs.delegations import DELEGATION_NAME
 from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.record import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery
 from meshq.core.names import SERVICE_ID_PATTERN
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, StoreUnavailableError
 from meshq.messaging.jobs.delegations import ReceivedDelegations
 from meshq.messaging.jobs.history_writer import cancel_jobs, cancel_unreadable_children, iter_job_pages
 
@@ -27,7 +27,7 @@ MAX_READS = 3
 class CancelledParents:
     """The cancelled jobs of one service that may still have unfinished children."""
 
-    def __init__(self, store: Store, clock: Clock, service: str) -> None:
+    def __init__(self, store: JobStore, clock: Clock, service: str) -> None:
         self._store = store
         self._clock = clock
         self._service = service

@@ -9,7 +9,7 @@ from meshq.core.jobs.delegations import DELEGATION_TTL_SECONDS, Delegation
 from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.record import JobRecord, JobState, ListedJob
 from meshq.core.names import SERVICE_ID_PATTERN
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, StoreUnavailableError
 from meshq.messaging.jobs.tree_cancellation import TreeCancellation
 
 
@@ -23,7 +23,7 @@ class _Progress:
 class ReceivedDelegations:
     """The delegations whose notifications this process has taken for one service."""
 
-    def __init__(self, store: Store, clock: Clock, service: str) -> None:
+    def __init__(self, store: JobStore, clock: Clock, service: str) -> None:
         self._store = store
         self._clock = clock
         self._service = service

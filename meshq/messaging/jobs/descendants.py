@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from meshq.core.jobs.record import CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR, JobState, ListedJob
-from meshq.interfaces import Store
+from meshq.interfaces import JobStore
 from meshq.messaging.jobs.history_writer import cancel_unreadable_children
 
 
@@ -32,7 +32,7 @@ def find_descendants(ancestors: Collection[ListedJob], candidates: Sequence[List
 
 
 async def prepare_cancellation(
-    store: Store,
+    store: JobStore,
     ancestors: Collection[ListedJob],
     candidates: Sequence[ListedJob],
     now_ms: int,

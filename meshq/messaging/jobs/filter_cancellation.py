@@ -21,7 +21,7 @@ from meshq.core.jobs.record import (
 )
 from meshq.core.names import format_service, get_namespace
 from meshq.core.parsing.units import pluralize
-from meshq.interfaces import Clock, Store
+from meshq.interfaces import Clock, JobStore
 from meshq.messaging.jobs.descendants import find_descendants
 from meshq.messaging.jobs.tree_cancellation import TreeCancellation, get_ref
 
@@ -44,7 +44,7 @@ class FilterCancellation:
         service: The service that cancels its own jobs, or "" for an operator.
     """
 
-    def __init__(self, store: Store, clock: Clock, query: JobQuery, service: str = "") -> None:
+    def __init__(self, store: JobStore, clock: Clock, query: JobQuery, service: str = "") -> None:
         self._clock = clock
         self._service = service
         self._query = query._replace(states=query.states or UNFINISHED_STATES)

@@ -35,7 +35,7 @@ from meshq.core.names import SERVICE_ID_PATTERN, get_topic_major, get_topic_serv
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_job_major, parse_job_service
-from meshq.interfaces import Publication, Store, StoreDataError, StoreUnavailableError
+from meshq.interfaces import JobStore, Publication, StoreDataError, StoreUnavailableError
 from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.flush_loop import FlushLoop
 from meshq.runtime.tasks import BackgroundTasks
@@ -61,7 +61,7 @@ class JobWriter:
     in memory.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: JobStore) -> None:
         self._store = store
         self._unwritten: defaultdict[_History, dict[str, Accept | Report]] = defaultdict(dict)
         """The queued updates of each history, by job ID."""
@@ -125,7 +125,7 @@ class JobWriter:
         await self._flush_loop.wait_until_empty()
 
     async def write_now(self, service: str, caller: str, updates: Mapping[str, JobUpdate]) -> dict[str, JobReply]:
-        """Write at most `MAX_UPDATES_PER_WRITE` updates ahead of other jobs, and return the result of `Store.update_jobs`.
+        """Write at most `MAX_UPDATES_PER_WRITE` updates ahead of other jobs, and return the result of `JobStore.update_jobs`.
 
         Raises:
             StoreUnavailableError: The updates are not retried.
@@ -242,7 +242,7 @@ def build_result_publication(routing_key: str, result: Result) -> Publication:
     )
 
 
-async def iter_job_pages(store: Store, query: JobQuery, now_ms: int) -> AsyncIterator[JobListing]:
+async def iter_job_pages(store: JobStore, query: JobQuery, now_ms: int) -> AsyncIterator[JobListing]:
     """Yield all matching jobs in pages, newest first, whatever `query.limit` is. Raises `StoreUnavailableError`."""
     query = query._replace(limit=MAX_JOBS_PER_PAGE)
     while True:
@@ -276,7 +276,7 @@ class CancelOutcome(Enum):
 
 
 async def cancel_job(
-    store: Store, service: str, caller: str, job_id: str, cancelled_by: str, created_ms: int = 0
+    store: JobStore, service: str, caller: str, job_id: str, cancelled_by: str, created_ms: int = 0
 ) -> CancelOutcome:
     """Cancel a job.
 
@@ -304,7 +304,7 @@ async def cancel_job(
 
 
 async def cancel_children(
-    store: Store, service: str, parent_id: str, recent_children: Iterable[tuple[str, str]], now_ms: int
+    store: JobStore, service: str, parent_id: str, recent_children: Iterable[tuple[str, str]], now_ms: int
 ) -> None:
     """Cancel the unfinished jobs that `service` has sent as children of one job.
 
@@ -330,7 +330,7 @@ async def cancel_children(
 
 
 async def cancel_unreadable_children(
-    store: Store, service: str, parent_ids: Iterable[str], cancelled_by: str, now_ms: int
+    store: JobStore, service: str, parent_ids: Iterable[str], cancelled_by: str, now_ms: int
 ) -> None:
     """Keep the children of these jobs of `service` from starting, although their records do not reveal their parents.
 
@@ -348,12 +348,12 @@ async def cancel_unreadable_children(
             await store.update_jobs(callee, service, batch)
 
 
-async def cancel_jobs(store: Store, jobs: Iterable[ListedJob | JobRef], cancelled_by: str) -> None:
+async def cancel_jobs(store: JobStore, jobs: Iterable[ListedJob | JobRef], cancelled_by: str) -> None:
     """Cancel jobs in batches, like `cancel_job`."""
     await update_jobs(store, jobs, Cancel(cancelled_by=cancelled_by))
 
 
-async def update_jobs(store: Store, jobs: Iterable[ListedJob | JobRef], update: JobUpdate) -> dict[str, JobReply]:
+async def update_jobs(store: JobStore, jobs: Iterable[ListedJob | JobRef], update: JobUpdate) -> dict[str, JobReply]:
     """Apply one command to jobs of any history, in batches, and return the replies by job ID. Raises `StoreUnavailableError`."""
     updates: defaultdict[_History, dict[str, JobUpdate]] = defaultdict(dict)
     for job in jobs:
@@ -367,7 +367,7 @@ async def update_jobs(store: Store, jobs: Iterable[ListedJob | JobRef], update: 
     return replies
 
 
-async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:
+async def record_purged(store: JobStore, callee: str, calls: Iterable[Request]) -> None:
     """Mark jobs as cancelled because their messages are being removed from the queue.
 
     Callbacks are not invoked. If Redis is short of memory, a job without a record gets none.

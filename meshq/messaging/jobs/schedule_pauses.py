@@ -8,7 +8,7 @@ import msgspec
 
 from meshq.core.delivery.idempotency import DAY_SECONDS
 from meshq.core.formats import StoredFormat
-from meshq.interfaces import Store
+from meshq.interfaces import NamedValueStore
 
 PAUSE_TTL_SECONDS = 100 * 365 * DAY_SECONDS
 """A pause does not expire. The scheduler deletes its record together with the schedule."""
@@ -27,7 +27,9 @@ class SchedulePause(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return now_ms if self.is_paused else self.changed_ms
 
 
-async def sync_pause(store: Store, service: str, schedule_name: str, known: SchedulePause | None) -> SchedulePause:
+async def sync_pause(
+    store: NamedValueStore, service: str, schedule_name: str, known: SchedulePause | None
+) -> SchedulePause:
     """Return the later of the stored record and `known`. Write `known` back if the store has lost it."""
     name = _get_name(service, schedule_name)
     content = await store.get_value(name) or b""
@@ -39,7 +41,7 @@ async def sync_pause(store: Store, service: str, schedule_name: str, known: Sche
     return known
 
 
-async def write_pause(store: Store, service: str, schedule_name: str, pause: SchedulePause) -> None:
+async def write_pause(store: NamedValueStore, service: str, schedule_name: str, pause: SchedulePause) -> None:
     """Pause or resume a schedule. A resumption changes nothing unless it is paused, so it discards no overdue run."""
     name = _get_name(service, schedule_name)
     while True:  # `replace_value` works in a full Redis too, but does not report a concurrent change
@@ -51,7 +53,7 @@ async def write_pause(store: Store, service: str, schedule_name: str, pause: Sch
         await store.replace_value(name, content, msgspec.json.encode(later), PAUSE_TTL_SECONDS)
 
 
-async def delete_pause(store: Store, service: str, schedule_name: str) -> None:
+async def delete_pause(store: NamedValueStore, service: str, schedule_name: str) -> None:
     name = _get_name(service, schedule_name)
     if content := await store.get_value(name):
         await store.replace_value(name, expected=content, content=b"", ttl_seconds=PAUSE_TTL_SECONDS)

@@ -31,7 +31,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import Route, RouteTable, explain_unroutable
-from meshq.interfaces import Broker, Clock, Registry, Store, StoreDataError, StoreUnavailableError
+from meshq.interfaces import Broker, Clock, NamedValueStore, Registry, Store, StoreDataError, StoreUnavailableError
 from meshq.messaging.discovery.activator import Activator
 from meshq.messaging.durable.layers import publish
 from meshq.messaging.durable.send import DurableSender
@@ -101,7 +101,7 @@ def _get_cursor_name(service: str, schedule: Schedule) -> str:
     return f"schedule:{service}:{schedule.name}:{hash_parts(schedule.cron.encode(), schedule.time_zone.encode())}"
 
 
-async def read_cursor(store: Store, service: str, schedule: Schedule) -> Cursor | None:
+async def read_cursor(store: NamedValueStore, service: str, schedule: Schedule) -> Cursor | None:
     """Return the stored cursor, or None if there is none.
 
     Raises:
@@ -140,7 +140,7 @@ class Scheduler:
         self._tasks = BackgroundTasks()
         self._durable_sender = DurableSender(Publisher(broker, clock))
         self._activator = Activator(registry, clock, self._tasks)
-        self._job_writer = JobWriter(store)
+        self._job_writer = JobWriter(store.jobs)
         self._tenant_levels = TenantLevels(broker, clock)
         self._snapshot = EMPTY_SNAPSHOT
         # Both are keyed by the cursor's name.
@@ -192,7 +192,9 @@ class Scheduler:
         state = await self._wait_for_state(service, schedule)
         async with state.manual_run_lock:
             try:
-                state.cursor = state.cursor.merge(await read_cursor(self._store, service, schedule) or state.cursor)
+                state.cursor = state.cursor.merge(
+                    await read_cursor(self._store.named_values, service, schedule) or state.cursor
+                )
                 # A miss is not counted here: a sidecar would have no time to reset it before the next request.
                 if await self._find_queued_run(state):
                     raise PreviousRunQueuedError(state.cursor.last_job_id)
@@ -226,8 +228,8 @@ class Scheduler:
         while name not in self._states:
             with suppress(StoreUnavailableError):
                 if all(each.name != schedule.name for each in self._snapshot.get_policy(service).schedules):
-                    await delete_pause(self._store, service, schedule.name)
-                await self._store.put_value(name, content=b"", ttl_seconds=1)
+                    await delete_pause(self._store.named_values, service, schedule.name)
+                await self._store.named_values.put_value(name, content=b"", ttl_seconds=1)
                 return
             await asyncio.sleep(MAX_RETRY_SECONDS)
 
@@ -275,13 +277,13 @@ class Scheduler:
         """Merge the cursors in memory and in the store. Return False if the store is unavailable."""
         service = state.service
         try:
-            stored = None if state.is_new else await read_cursor(self._store, service, state.schedule)
+            stored = None if state.is_new else await read_cursor(self._store.named_values, service, state.schedule)
             state.cursor = state.cursor.merge(stored or state.cursor)
             now_ms = self._clock.mesh_ms()
             ttl_seconds = (state.cursor.get_next_run_ms(state.schedule, now_ms) - now_ms) / 1000 + CURSOR_TTL_SECONDS
             if state.cursor != stored:
                 name = _get_cursor_name(service, state.schedule)
-                await self._store.put_value(name, msgspec.json.encode(state.cursor), ttl_seconds)
+                await self._store.named_values.put_value(name, msgspec.json.encode(state.cursor), ttl_seconds)
         except StoreUnavailableError:
             return False
         state.is_new = False
@@ -290,7 +292,7 @@ class Scheduler:
     async def _sync_pause(self, state: _ScheduleState) -> None:
         known = state.pause
         with suppress(StoreUnavailableError):
-            pause = await sync_pause(self._store, state.service, state.schedule.name, known)
+            pause = await sync_pause(self._store.named_values, state.service, state.schedule.name, known)
             if (
                 state.pause is None or state.pause is known or pause.changed_ms > state.pause.changed_ms
             ):  # reads overlap
@@ -300,7 +302,7 @@ class Scheduler:
         """Give one replica a head start. Copies would not run, but the autoscaler would count them as backlog."""
         name = _get_cursor_name(state.service, state.schedule)
         with suppress(StoreUnavailableError):
-            if not await self._store.acquire_lease(name, self._instance, HEAD_START_SECONDS):
+            if not await self._store.leases.acquire_lease(name, self._instance, HEAD_START_SECONDS):
                 await asyncio.sleep(HEAD_START_SECONDS)
                 await self._sync_cursor(state)
                 await self._sync_pause(state)
@@ -324,7 +326,7 @@ class Scheduler:
             if record.misses:
                 return False
             # A sidecar may hold the message. If so, it resets the miss before the next due time.
-            await self._store.update_jobs(service, service, {job_id: Miss()})
+            await self._store.jobs.update_jobs(service, service, {job_id: Miss()})
         except StoreUnavailableError:
             return False
         return True
@@ -332,14 +334,14 @@ class Scheduler:
     async def _find_queued_run(self, state: _ScheduleState) -> JobRecord | None:
         """Return the previous run's record if that is queued for its first attempt."""
         job_id = state.cursor.last_job_id
-        record = await self._store.get_job(state.service, state.service, job_id) if job_id else None
+        record = await self._store.jobs.get_job(state.service, state.service, job_id) if job_id else None
         return record if record is not None and record.state == JobState.QUEUED and not record.attempt else None
 
     async def _has_started_job_after(self, service: str, created_ms: int) -> bool:
         """Return whether a later job has started, so that the backlog may no longer contain one of that time."""
         states = frozenset((JobState.RUNNING, JobState.RETRYING, JobState.WAITING, JobState.SUCCEEDED, JobState.FAILED))
         query = JobQuery(service=service, states=states, since_ms=created_ms + 1, limit=1)
-        return bool((await self._store.list_jobs(query, self._clock.mesh_ms())).jobs)
+        return bool((await self._store.jobs.list_jobs(query, self._clock.mesh_ms())).jobs)
 
     async def _send(self, state: _ScheduleState, due_ms: int) -> str:
         """Send one run, advance the cursor in memory, and return the job's ID.

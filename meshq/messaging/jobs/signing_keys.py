@@ -9,7 +9,7 @@ Redis outage and returns after data loss. Sending jobs extends the key's lifetim
 import math
 from collections.abc import Callable
 
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, SigningKeyStore, StoreUnavailableError
 from meshq.runtime.single_flight import SingleFlight
 
 SHARE_INTERVAL_SECONDS = 10.0
@@ -19,7 +19,7 @@ SHARE_INTERVAL_SECONDS = 10.0
 class SigningKeys:
     """One instance's key, and access to its siblings' and predecessors' keys. Methods raise `StoreUnavailableError`."""
 
-    def __init__(self, own_key: bytes, service: str, store: Store, clock: Clock) -> None:
+    def __init__(self, own_key: bytes, service: str, store: SigningKeyStore, clock: Clock) -> None:
         self.own_key = own_key
         self._service = service
         self._store = store

@@ -21,7 +21,7 @@ from meshq.core.jobs.record import (
     ListedJob,
 )
 from meshq.core.jobs.updates import ARRIVAL_MS, Cancel
-from meshq.interfaces import Clock, Store, StoreFullError
+from meshq.interfaces import Clock, JobStore, StoreFullError
 from meshq.messaging.jobs.descendants import prepare_cancellation
 from meshq.messaging.jobs.history_writer import JobRef, iter_job_pages, update_jobs
 
@@ -45,7 +45,7 @@ class TreeCancellation:
             since. A service's does not, because such a job also stands for those that it has replaced.
     """
 
-    def __init__(self, store: Store, clock: Clock, service: str, cutoff_ms: int) -> None:
+    def __init__(self, store: JobStore, clock: Clock, service: str, cutoff_ms: int) -> None:
         self._store = store
         self._clock = clock
         self._service = service

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from meshq.core.delivery.principal import hash_parts
 from meshq.core.jobs.updates import MAX_POSTPONEMENT_DELAYS, MAX_POSTPONEMENT_MS, Replace
 from meshq.core.protocol.message import Uniqueness
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import JobStore, StoreUnavailableError
 from meshq.messaging.jobs.history_writer import build_acceptance
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 
@@ -29,7 +29,7 @@ def hash_unique_key(method: str, path: bytes, unique_key: str) -> str:
 class ReplacePredecessor:
     """Middleware for outbound jobs: `inner` publishes the job."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: JobStore) -> None:
         self._store = store
         self._process_id = token_hex(6)
         self._numbers = count(1)

@@ -13,7 +13,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import CarriedValues, Request
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import Publication, Store, StoreDataError, StoreUnavailableError
+from meshq.interfaces import JobDataStore, JobStore, Publication, StoreDataError, StoreUnavailableError
 
 MAX_COPY_BYTES = 64 * 1024
 NOT_WAKEABLE_DETAIL = (
@@ -58,7 +58,7 @@ def _decode_copy(service: str, encoded: bytes) -> tuple[_Copy, Request]:
     return copy, request
 
 
-async def wake_job(store: Store, publish: Publish, job: ListedJob) -> bool:
+async def wake_job(job_store: JobStore, job_data: JobDataStore, publish: Publish, job: ListedJob) -> bool:
     """Let a job run now. Return False if it cannot be woken (`NOT_WAKEABLE_DETAIL`).
 
     Raises:
@@ -67,15 +67,15 @@ async def wake_job(store: Store, publish: Publish, job: ListedJob) -> bool:
     """
     if job.record.state != JobState.RETRYING:  # that includes a waiting job
         return False
-    reply = await store.use_job_values(job.service, job.id, TakeCopy())
+    reply = await job_data.use_job_values(job.service, job.id, TakeCopy())
     # A job in a short backoff can still have the copy from an earlier one.
     if not reply.copy or decode_request(job.service, reply.copy).attempt != job.record.next_attempt:
         return False
-    await publish_copy(store, publish, job.service, job.caller, reply)
+    await publish_copy(job_store, publish, job.service, job.caller, reply)
     return True
 
 
-async def publish_copy(store: Store, publish: Publish, service: str, caller: str, reply: ValuesReply) -> None:
+async def publish_copy(job_store: JobStore, publish: Publish, service: str, caller: str, reply: ValuesReply) -> None:
     """Publish a reply's copy with the job's values, which then outlast Redis's data. Raises as `wake_job` does."""
     copy, request = _decode_copy(service, reply.copy)
     await publish(
@@ -90,4 +90,4 @@ async def publish_copy(store: Store, publish: Publish, service: str, caller: str
         )
     )
     with suppress(StoreUnavailableError):  # the job then shows its old state until it starts
-        await store.update_jobs(service, caller, {request.id: Wake(attempt=request.attempt)})
+        await job_store.update_jobs(service, caller, {request.id: Wake(attempt=request.attempt)})

@@ -1,4 +1,4 @@
-"""Redis implementations of `interfaces.Registry` and `interfaces.Store`: start with `registry` or `store`.
+"""`interfaces.Registry` on Redis: start with `registry`.
 
 `administration` manages Redis users, and `probe` and `durability` inspect the servers for `meshq check`.
 """

@@ -11,16 +11,17 @@ from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ClusterDownError, NoPermissionError, ResponseError
 
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
-from meshq.registry.redis.client.connection import (
+from meshq.redis.connection import (
     RedisCommand,
     ServerConnection,
     TlsContextFactory,
     close_client,
     create_pool,
     gather_fastest_results,
+    pairs_to_dict,
     parse_node_host,
 )
-from meshq.registry.redis.client.errors import (
+from meshq.redis.errors import (
     REDIS_ERRORS,
     NotAClusterError,
     SentinelLoginError,
@@ -28,10 +29,9 @@ from meshq.registry.redis.client.errors import (
     is_command_unavailable,
     is_generic_error,
 )
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.client.sentinel import SentinelClient
-from meshq.registry.redis.client.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl
-from meshq.registry.redis.records import pairs_to_dict
+from meshq.redis.remote import RemoteRedis
+from meshq.redis.sentinel import SentinelClient
+from meshq.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl
 
 OPERATION_TIMEOUT_SECONDS = 5.0
 """Timeout for one operation on one server, including the connection."""

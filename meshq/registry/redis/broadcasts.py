@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from meshq.interfaces import BROADCAST_START, MAX_RETAINED_BROADCASTS, BroadcastChannel
-from meshq.registry.redis.client.connection import RedisCommand
+from meshq.redis.connection import RedisCommand
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.scripts import ScriptRunner, UnreadableReplyError
 

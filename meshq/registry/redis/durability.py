@@ -5,10 +5,10 @@ from typing import Any
 
 from meshq.core.diagnostics.findings import CheckStatus, Finding, ok_finding
 from meshq.core.parsing.units import pluralize
+from meshq.redis.remote import RemoteRedis
+from meshq.redis.sentinel import MIN_REPLICAS_FOR_WAIT
+from meshq.redis.url import RedisKind
 from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.client.sentinel import MIN_REPLICAS_FOR_WAIT
-from meshq.registry.redis.client.url import RedisKind
 
 _CONSEQUENCE = "A job's result can then be lost, and a finished or cancelled job can run"
 _USE_SENTINEL = "Use Sentinel with two replicas, and a redis+sentinel:// URL (docs/operate/redis.md)"

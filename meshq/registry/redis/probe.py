@@ -15,8 +15,8 @@ import msgpack
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
-from meshq.registry.redis.client.connection import RedisCommand, RedisConnection
-from meshq.registry.redis.client.errors import (
+from meshq.redis.connection import RedisCommand, RedisConnection
+from meshq.redis.errors import (
     REDIS_ERRORS,
     FunctionsUnsupportedError,
     ReplicaWaitDeniedError,
@@ -24,9 +24,9 @@ from meshq.registry.redis.client.errors import (
     is_generic_error,
     is_unknown_command,
 )
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.client.url import RedisUrl
-from meshq.registry.redis.scripts import build_library, function_name, library_name
+from meshq.redis.library import build_library, function_name, library_name
+from meshq.redis.remote import RemoteRedis
+from meshq.redis.url import RedisUrl
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20

@@ -11,7 +11,8 @@ from collections.abc import Container, Mapping
 from types import MappingProxyType
 
 from meshq.core.names import get_namespace
-from meshq.registry.redis.scripts import FunctionCall, ScriptRunner
+from meshq.redis.function_calls import FunctionCall
+from meshq.registry.redis.scripts import ScriptRunner
 
 MAX_NAMESPACE_BYTES = 4 * 2**20
 """The limit for the services of one namespace together, or for one service without a namespace, as stored in Redis."""

@@ -35,6 +35,7 @@ from meshq.core.subscriptions import records
 from meshq.core.subscriptions.filters import DeclaredFilter
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.redis.connection import pairs_to_dict
 
 CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 """Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
@@ -440,8 +441,3 @@ def decode_current_version(text: bytes) -> CurrentVersionRecord:
 def _decode_deployed_version(word: str) -> DeployedVersion:
     major, stopped_ms = word.removeprefix(DEPLOYED_PREFIX).split(":")
     return DeployedVersion(parse_major(major), parse_int(stopped_ms.encode()))
-
-
-def pairs_to_dict(fields_and_values: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Convert a flat Redis reply, such as that of HGETALL, in which fields and values alternate."""
-    return dict(zip(fields_and_values[::2], fields_and_values[1::2], strict=True))

@@ -16,11 +16,12 @@ from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.load_reports import MAX_REPORT_BYTES, InstanceReport, LoadReport, decode_report, encode_report
 from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.retries import RetryBatch, RetryBucket
+from meshq.redis.connection import RedisCommand, pairs_to_dict
+from meshq.redis.function_calls import FunctionCall
 from meshq.registry.redis import records
-from meshq.registry.redis.client.connection import RedisCommand
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.quota import MAX_NAMESPACE_BYTES, get_quota_owner, read_within_quota
-from meshq.registry.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner
+from meshq.registry.redis.scripts import LogDeduplicator, ScriptRunner
 
 log = logging.getLogger(__name__)
 CALLERS_TTL_MS = 24 * 3_600_000
@@ -66,7 +67,7 @@ class RedisReports:
         """
         owner = get_quota_owner(service)
         reports = []
-        for raw_id, text in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
+        for raw_id, text in pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
             instance = raw_id.decode(errors="replace")
             reported_at, _, content = text.partition(b" ")
             parsed_bytes[owner] += len(raw_id) + len(text)
@@ -129,7 +130,7 @@ class RedisReports:
         if not isinstance(index, bytes):  # it is invalid or too large
             return []
         calls = {}
-        for pair in records.pairs_to_dict(msgpack.unpackb(index, raw=True)):
+        for pair in pairs_to_dict(msgpack.unpackb(index, raw=True)):
             with suppress(ValueError):
                 callee, caller = pair.decode().split(" ")
                 if callees is None or callee in callees:
@@ -151,7 +152,7 @@ class RedisReports:
         }
         counts = {}
         for service, reply in (await read_within_quota(self._script_runner, calls)).items():
-            for field, count in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
+            for field, count in pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
                 with suppress(ValueError):  # a writer's entry, or anything else that the service has written
                     due_ms, topic, queue = field.decode().split(" ", maxsplit=2)
                     owner, _ = parse_topic(topic)
@@ -174,7 +175,7 @@ class RedisReports:
         call = FunctionCall("service/callers", self._keys.caller_keys(service), (CALLERS_TTL_MS,))
         (fields_and_values,) = await self._script_runner.run_skipping_corrupt_data([call])
         callers: dict[tuple[int, str], int] = {}
-        for field, called_at in records.pairs_to_dict(fields_and_values or ()).items():
+        for field, called_at in pairs_to_dict(fields_and_values or ()).items():
             with suppress(ValueError):  # skip invalid entries: every service can write to this hash
                 major, _, caller = field.decode().partition(" ")
                 callers[parse_major(major), validate_service_id(caller)] = int(called_at)
@@ -183,7 +184,7 @@ class RedisReports:
 
 def _decode_overflows(caller: str, reply: bytes) -> Iterator[Overflow]:
     """Yield the reports in one service's hash, except those that are malformed or claim another service's name."""
-    for report in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).values():
+    for report in pairs_to_dict(msgpack.unpackb(reply, raw=True)).values():
         with suppress(ValueError):
             overflows = decode_record(report, list[Overflow], max_bytes=MAX_REPORT_BYTES)
             yield from (overflow for overflow in overflows if overflow.caller == caller)

@@ -28,6 +28,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import read_policy
 from meshq.core.subscriptions.filters import DeclaredFilter
 from meshq.core.subscriptions.model import SubscriptionDeclaration
+from meshq.redis.connection import pairs_to_dict
 from meshq.registry.redis import records
 from meshq.registry.redis.scripts import LogDeduplicator
 
@@ -111,14 +112,14 @@ class ServiceDecoder:
         reply = _ServiceReply(*msgpack.unpackb(packed_reply, raw=True))
         cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
         entries = list(self._decode_instances(name, reply, cache))
-        service_data = records.pairs_to_dict(reply.info)
+        service_data = pairs_to_dict(reply.info)
         if is_table_name(name):
             previous_entry = PolicyEntry() if previous_snapshot is None else previous_snapshot.policy_entry
             policy_entry = self._decode_capture_table(name, reply, previous_entry, cache)
         else:
             policy_entry = self._decode_policy(name, reply, cache)
-        purge_watermarks, purge_pauses = self._decode_purges(name, records.pairs_to_dict(list(reply.purges)))
-        pauses = (*self._decode_pauses(name, records.pairs_to_dict(reply.pauses), reply.now_ms), *purge_pauses)
+        purge_watermarks, purge_pauses = self._decode_purges(name, pairs_to_dict(list(reply.purges)))
+        pauses = (*self._decode_pauses(name, pairs_to_dict(reply.pauses), reply.now_ms), *purge_pauses)
         instances = [entry.instance for entry in entries]
         if previous_snapshot is not None and instance_ids is not None:
             updated_ids = set(instance_ids)
@@ -159,9 +160,9 @@ class ServiceDecoder:
     def _decode_instances(
         self, name: str, reply: _ServiceReply, cache: records.RecordCache
     ) -> Iterator[records.InstanceEntry]:
-        fields = records.pairs_to_dict(reply.instances)
-        lease_expiries = records.pairs_to_dict(reply.leases)
-        for instance_id in (*lease_expiries, *records.pairs_to_dict(reply.evictions)):
+        fields = pairs_to_dict(reply.instances)
+        lease_expiries = pairs_to_dict(reply.leases)
+        for instance_id in (*lease_expiries, *pairs_to_dict(reply.evictions)):
             try:
                 yield records.decode_instance(
                     service=name,
@@ -187,7 +188,7 @@ class ServiceDecoder:
                 table = records.decode_capture_table(packed) if packed else None
             endpoints = {
                 service.decode(): cache.get_or_parse(service, content, records.decode_endpoints)
-                for service, content in records.pairs_to_dict(reply.instances).items()
+                for service, content in pairs_to_dict(reply.instances).items()
             }
             return PolicyEntry(updated_ms, capture_table=None if table is None else table.with_endpoints(endpoints))
         except ValueError as error:

@@ -8,11 +8,12 @@ import msgpack
 from meshq.core.registry.instances import DOWN_RETENTION_MS
 from meshq.core.subscriptions.filters import DeclaredFilter
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, SubscriptionRecord
+from meshq.redis.function_calls import FunctionCall
 from meshq.registry.redis import records
 from meshq.registry.redis.change_log import ChangeLog
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.quota import read_within_quota
-from meshq.registry.redis.scripts import FunctionCall, ScriptRunner
+from meshq.registry.redis.scripts import ScriptRunner
 
 
 class _SubscriptionsReply(NamedTuple):

@@ -28,10 +28,10 @@ from meshq.core.subscriptions.routing import parse_event_activation, queues_to_a
 from meshq.interfaces import (
     BroadcastChannel,
     Clock,
+    JobStore,
     QueueStats,
     Registry,
     RegistryUnavailableError,
-    Store,
     StoreUnavailableError,
 )
 from meshq.registry.restorer import RegistryRestorer
@@ -79,7 +79,7 @@ class Sampler:
     """Whether this process broadcasts its decisions, so that its siblings can adopt them."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
-    job_store: Store | None = None
+    job_store: JobStore | None = None
     """The source of the gauges for limited and delayed jobs; None in a process that exports no metrics."""
 
     def __post_init__(self) -> None:

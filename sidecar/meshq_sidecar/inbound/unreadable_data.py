@@ -24,7 +24,7 @@ class UnreadableDataLog:
         self._add(f"message {message_id}", reason)
 
     def add_refusal(self, refusal: Refusal | None) -> None:
-        """Record the result of `Store.use_allowances`, if it names an unreadable bucket."""
+        """Record the result of `LimitStore.use_allowances`, if it names an unreadable bucket."""
         if refusal is not None and refusal.unreadable_reason:
             self._add("a job limit", refusal.unreadable_reason)
 

@@ -14,7 +14,7 @@ from meshq.core.jobs.updates import Miss
 from meshq.core.names import get_topic_service, topic_name
 from meshq.core.protocol import topology
 from meshq.core.registry.current_version import list_stopped_majors
-from meshq.interfaces import Registry, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.interfaces import JobStore, LeaseStore, Registry, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.backpressure.queue_depths import GetQueueStats
 from meshq.messaging.jobs.history_writer import iter_job_pages, update_jobs
 from meshq.messaging.sender import Sender
@@ -30,7 +30,8 @@ class LostOutcomeDetector:
     """Sweeps the records of unfinished jobs."""
 
     sender: Sender
-    store: Store
+    job_store: JobStore
+    leases: LeaseStore
     registry: Registry
     get_queue_stats: GetQueueStats
     load_service: Callable[[str], Awaitable[object]]
@@ -51,15 +52,15 @@ class LostOutcomeDetector:
             cutoff_ms = sender.clock.mesh_ms()
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
             with suppress(StoreUnavailableError):
-                listing = await self.store.list_jobs(any_pending, sender.clock.mesh_ms())
+                listing = await self.job_store.list_jobs(any_pending, sender.clock.mesh_ms())
                 # One empty listing is not enough to stop, because a failover can undo the last job's final report.
                 is_idle = not listing.jobs and not had_pending_jobs
                 had_pending_jobs = bool(listing.jobs)
                 if is_idle:
                     await self._may_have_pending_jobs.wait()
                     had_pending_jobs = True
-                elif listing.jobs and await self.store.acquire_lease(lease, sender.instance, SWEEP_INTERVAL_SECONDS):
-                    for callee in sorted(await self.store.list_callees(sender.service)):
+                elif listing.jobs and await self.leases.acquire_lease(lease, sender.instance, SWEEP_INTERVAL_SECONDS):
+                    for callee in sorted(await self.job_store.list_callees(sender.service)):
                         await self._sweep(callee, cutoff_ms)
 
     async def _sweep(self, callee: str, cutoff_ms: int) -> None:
@@ -69,7 +70,7 @@ class LostOutcomeDetector:
         states = frozenset((JobState.QUEUED, JobState.RETRYING, JobState.WAITING))
         query = JobQuery(service=callee, caller=self.sender.service, states=states)
         may_have_backlog: dict[frozenset[int], bool] = {}
-        async for page in iter_job_pages(self.store, query, now_ms):
+        async for page in iter_job_pages(self.job_store, query, now_ms):
             missed_jobs = []
             for job in page.jobs:
                 if job.record.due_ms > now_ms or job.record.created_ms > cutoff_ms:
@@ -79,7 +80,7 @@ class LostOutcomeDetector:
                     may_have_backlog[majors] = await self._may_have_backlog(callee, majors)
                 if not may_have_backlog[majors]:
                     missed_jobs.append(job)
-            await update_jobs(self.store, missed_jobs, Miss())
+            await update_jobs(self.job_store, missed_jobs, Miss())
             if len(page.jobs) == MAX_JOBS_PER_PAGE and await self._may_hide_every_job(callee):
                 return  # reading the records of a large backlog would take minutes
 

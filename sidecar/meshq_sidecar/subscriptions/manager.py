@@ -327,7 +327,8 @@ class SubscriptionManager:
         on_progress = partial(self.registry.reports.put_replay_progress, self.service)
         return ReplayCopier(
             publisher=self.publisher,
-            store=self.store,
+            leases=self.store.leases,
+            named_values=self.store.named_values,
             clock=self.clock,
             replay_spec=replay_spec,
             lease_owner=self.identity.instance,

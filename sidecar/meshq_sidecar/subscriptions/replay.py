@@ -22,7 +22,7 @@ from meshq.core.names import format_topic
 from meshq.core.parsing.units import format_timestamp
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.core.subscriptions.replay_spec import ReplaySpec
-from meshq.interfaces import Clock, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.interfaces import Clock, LeaseStore, NamedValueStore, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.subscriptions.log_reader import LogReader, log_contains
@@ -82,7 +82,8 @@ class ReplayCopier:
 
     Args:
         publisher: Publishes the copies. The log is read from its broker.
-        store: Holds the lease and the offset.
+        leases: Holds the lease.
+        named_values: Holds the offset.
         clock: Source of monotonic time and mesh time.
         replay_spec: The stream replay to perform.
         lease_owner: This instance's id, used as the lease holder.
@@ -93,7 +94,8 @@ class ReplayCopier:
     def __init__(
         self,
         publisher: Publisher,
-        store: Store,
+        leases: LeaseStore,
+        named_values: NamedValueStore,
         clock: Clock,
         replay_spec: ReplaySpec,
         lease_owner: str,
@@ -102,13 +104,13 @@ class ReplayCopier:
     ) -> None:
         self._publisher = publisher
         self._broker = publisher.broker
-        self._store = store
+        self._leases = leases
         self._clock = clock
         self._replay_spec = replay_spec
         self._lease_owner = lease_owner
         self._on_progress = on_progress
         self._created_ms = clock.mesh_ms()
-        self._position = ReplayPosition(store, replay_spec, cache)
+        self._position = ReplayPosition(named_values, replay_spec, cache)
         self._was_leader = False
         """Whether the latest attempt to acquire the lease succeeded. The lease may have expired since."""
         self._reported_progress: int | None = None
@@ -206,7 +208,7 @@ class ReplayCopier:
 
     async def _acquire_lease(self, lease_seconds: float) -> bool:
         requested_at = self._clock.monotonic()
-        acquired = await self._store.acquire_lease(self._replay_spec.lease_key, self._lease_owner, lease_seconds)
+        acquired = await self._leases.acquire_lease(self._replay_spec.lease_key, self._lease_owner, lease_seconds)
         self._lease_expires_at = requested_at + lease_seconds if acquired else requested_at
         self._was_leader = acquired
         return acquired

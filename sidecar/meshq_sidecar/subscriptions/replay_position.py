@@ -10,7 +10,7 @@ import logging
 from typing import Protocol
 
 from meshq.core.subscriptions.replay_spec import ReplaySpec
-from meshq.interfaces import Store
+from meshq.interfaces import NamedValueStore
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ class OffsetCache(Protocol):
 class ReplayPosition:
     """This instance's copy of a stream replay's keys in the store. Only the leader may write to the store."""
 
-    def __init__(self, store: Store, spec: ReplaySpec, cache: OffsetCache | None) -> None:
+    def __init__(self, store: NamedValueStore, spec: ReplaySpec, cache: OffsetCache | None) -> None:
         self._store = store
         self._spec = spec
         self._cache = cache

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.dev.state import RunInfo, StateDirectory
-from meshq.registry.redis.client.url import parse_redis_url
+from meshq.redis.url import parse_redis_url
 from tests.support.servers.find import dedicated_rabbitmq
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster

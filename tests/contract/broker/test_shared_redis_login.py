@@ -12,8 +12,8 @@ from meshq.cli.main import app
 from meshq.kube.access.policy import PasswordDeriver
 from meshq.kube.controller.redis_users import RedisUsers
 from meshq.kube.controller.users import ServerUsers
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.administration import RedisUserAdmin
-from meshq.registry.redis.client.remote import RemoteRedis
 from meshq.runtime.clock import SystemClock
 from meshq.settings.servers import ServerSettings
 from tests.support.servers.find import redis_host

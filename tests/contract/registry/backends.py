@@ -10,8 +10,8 @@ import redis.asyncio
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.interfaces import Registry
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock
 

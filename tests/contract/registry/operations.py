@@ -19,10 +19,10 @@ from meshq.interfaces import (
     Registry,
     Store,
 )
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.tls import ReloadingTlsContext
+from meshq.store.client import RedisStore
 from tests.contract.registry.backends import WATCH_TIMEOUT_SECONDS, get_only_instance, make_instance, start_watch
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, finish_job, read_job, reserve
 from tests.support.users import MESH
@@ -74,15 +74,17 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
     await registry.deregister("orders", "a", generation)
     assert await registry.retire("orders", 2)
     for n in range(5):
-        assert await store.acquire_key(IdempotencyKey(f"service-{n}", "k", "d"), "me", LONG_TTL_SECONDS) == KeyLookup(
-            KeyState.NEW
+        assert await store.idempotency.acquire_key(
+            IdempotencyKey(f"service-{n}", "k", "d"), "me", LONG_TTL_SECONDS
+        ) == KeyLookup(KeyState.NEW)
+        await store.idempotency.complete_key(
+            IdempotencyKey(f"service-{n}", "k", "d"), "me", b"yes", 200, LONG_TTL_SECONDS
         )
-        await store.complete_key(IdempotencyKey(f"service-{n}", "k", "d"), "me", b"yes", 200, LONG_TTL_SECONDS)
-        assert await store.acquire_key(IdempotencyKey(f"service-{n}", "k", "d"), "you", LONG_TTL_SECONDS) == KeyLookup(
-            KeyState.DONE, b"yes"
-        )
-        await store.update_jobs(f"service-{n}", "shop", {"r": Accept()})
+        assert await store.idempotency.acquire_key(
+            IdempotencyKey(f"service-{n}", "k", "d"), "you", LONG_TTL_SECONDS
+        ) == KeyLookup(KeyState.DONE, b"yes")
+        await store.jobs.update_jobs(f"service-{n}", "shop", {"r": Accept()})
         assert await reserve(store, f"service-{n}", "shop", 6)
         await finish_job(store, "r", b"result", service=f"service-{n}")
         assert await read_job(store, "r", service=f"service-{n}") == (JobState.SUCCEEDED, b"result")
-    assert await store.trim_histories() == []
+    assert await store.jobs.trim_histories() == []

@@ -13,7 +13,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from meshq.registry.redis.scripts import build_library
+from meshq.redis.library import build_library
 from tests.contract.registry.backends import TTL_MS, RedisBackend
 from tests.contract.store.backends import RedisStoreBackend
 from tests.support.servers.redis import RedisDatabases

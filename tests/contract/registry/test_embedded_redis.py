@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import redis
 
-from meshq.registry.embedded.functions import FunctionLibrary
-from meshq.registry.embedded.keyspace import COMMANDS, Keyspace
+from meshq.redis.embedded.functions import FunctionLibrary
+from meshq.redis.embedded.keyspace import COMMANDS, Keyspace
 
 pytestmark = pytest.mark.redis
 

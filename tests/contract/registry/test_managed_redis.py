@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.interfaces import BroadcastChannel, RegistryUnavailableError, StoreUnavailableError
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.administration import RedisUserAdmin
-from meshq.registry.redis.client.remote import RemoteRedis
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.tls import ReloadingTlsContext
 from tests.contract.broker.backends import eventually
@@ -106,7 +106,7 @@ async def test_server_without_functions_is_rejected_by_name_and_cause() -> None:
             with pytest.raises(RegistryUnavailableError, match=message):
                 await registry.register(make_instance())
             with pytest.raises(StoreUnavailableError, match=message):
-                await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+                await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 async def test_server_without_streams_is_rejected_by_name_and_cause() -> None:
@@ -156,7 +156,7 @@ async def test_store_recovers_from_a_failover_without_role() -> None:
 
             async def can_write() -> bool:
                 try:
-                    await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+                    await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
                 except StoreUnavailableError:
                     return False
                 return True

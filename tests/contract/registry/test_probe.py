@@ -5,10 +5,10 @@ import redis
 
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.diagnostics.findings import CheckStatus, Finding
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.library import build_library
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.durability import check_durability
 from meshq.registry.redis.probe import probe_redis
-from meshq.registry.redis.scripts import build_library
 from tests.support.servers import redis_sets
 from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisServer

@@ -23,11 +23,11 @@ from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.interfaces import FencedError, Registry, RegistryUnavailableError
+from meshq.redis.library import function_name
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.change_log import MAX_SCOPED_CHANGES
-from meshq.registry.redis.client.remote import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.scripts import function_name
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
     LONG_TTL_MS,

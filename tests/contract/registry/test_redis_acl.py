@@ -48,11 +48,11 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.backpressure.full_backlogs import REPORT_SCOPE
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.library import function_name
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.scripts import function_name
-from meshq.registry.redis.store.client import RedisStore
+from meshq.store.client import RedisStore
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
     LONG_TTL_MS,
@@ -164,50 +164,53 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             assert await control.pause("orders", "a", "an operator", None, None)
             assert get_only_instance(await callers.snapshot()).state is InstanceState.PAUSED
 
-            assert await store.acquire_key(KEY, "a", LONG_TTL_SECONDS) == KeyLookup(KeyState.NEW)
-            await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
-            assert await store.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.DONE, b"yes")
-            await store.put_job_checkpoint("orders", "r", b"8")
-            assert await store.get_job_checkpoint("orders", "r") == b"8"
-            await store.delete_job_checkpoint("orders", "r")
-            await store.replace_value(f"attempts:{PAID_QUEUE}:forwarded:1", b"a", b"", LONG_TTL_SECONDS)
-            await callers_store.add_signing_key("shop", b"key", LONG_TTL_SECONDS)
-            assert await callers_store.list_signing_keys("shop") == {b"key"}
-            await callers_store.update_jobs("orders", "shop", {"r": Accept()})
-            assert await callers_store.list_callees("shop") == {"orders"}
+            assert await store.idempotency.acquire_key(KEY, "a", LONG_TTL_SECONDS) == KeyLookup(KeyState.NEW)
+            await store.idempotency.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
+            assert await store.idempotency.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.DONE, b"yes")
+            await store.job_data.put_job_checkpoint("orders", "r", b"8")
+            assert await store.job_data.get_job_checkpoint("orders", "r") == b"8"
+            await store.job_data.delete_job_checkpoint("orders", "r")
+            await store.named_values.replace_value(f"attempts:{PAID_QUEUE}:forwarded:1", b"a", b"", LONG_TTL_SECONDS)
+            await callers_store.signing_keys.add_signing_key("shop", b"key", LONG_TTL_SECONDS)
+            assert await callers_store.signing_keys.list_signing_keys("shop") == {b"key"}
+            await callers_store.jobs.update_jobs("orders", "shop", {"r": Accept()})
+            assert await callers_store.jobs.list_callees("shop") == {"orders"}
             assert await reserve(store, "orders", "shop", 6)
-            await store.update_jobs(
+            await store.jobs.update_jobs(
                 "orders", "shop", {"r": Report(state=JobState.SUCCEEDED, instance="a", result=b"result")}
             )
-            await callers_store.update_jobs("orders", "shop", {"r": Keep(result_ttl_ms=0)})
+            await callers_store.jobs.update_jobs("orders", "shop", {"r": Keep(result_ttl_ms=0)})
             assert await read_job(callers_store, "r") == (JobState.SUCCEEDED, b"result")
-            assert await callers_store.update_jobs("orders", "shop", {"r2": Cancel(cancelled_by="caller")})
-            assert await store.update_jobs(
+            assert await callers_store.jobs.update_jobs("orders", "shop", {"r2": Cancel(cancelled_by="caller")})
+            assert await store.jobs.update_jobs(
                 "orders", "shop", {"r2": Report(state=JobState.QUEUED, instance="a", lease_until_ms=1)}
             )
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
-            assert await store.acquire_lease(replay.lease_key, "a", LONG_TTL_SECONDS)
+            assert await store.leases.acquire_lease(replay.lease_key, "a", LONG_TTL_SECONDS)
             for name in (
                 replay.offset_key,
                 replay.started_at_key,
                 replay.start_position_key,
                 "attempts:meshq.orders.v2.key.3:id",
             ):
-                await store.put_offset(name, 7)
-                assert await store.get_offset(name) == 7
-            assert await store.add_usage("orders", {"ann": LONG_TTL_SECONDS}) == {"ann": LONG_TTL_SECONDS}
+                await store.named_values.put_offset(name, 7)
+                assert await store.named_values.get_offset(name) == 7
+            assert await store.limits.add_usage("orders", {"ann": LONG_TTL_SECONDS}) == {"ann": LONG_TTL_SECONDS}
             allowances = find_allowances([JobLimit(rate="1/h", concurrency=1)], b"/", "")
-            assert await store.use_allowances("orders", AllowanceAction.TAKE, allowances, "a") is None
-            assert [job.id for job in (await callers_store.list_jobs(JobQuery(caller="shop"), 0)).jobs] == ["r2", "r"]
+            assert await store.limits.use_allowances("orders", AllowanceAction.TAKE, allowances, "a") is None
+            assert [job.id for job in (await callers_store.jobs.list_jobs(JobQuery(caller="shop"), 0)).jobs] == [
+                "r2",
+                "r",
+            ]
             await registry.deregister("orders", "a", generation)
 
 
 async def test_operator_scans_the_histories_of_other_services(users: ServiceUsers) -> None:
     async with users.sidecar(OPERATOR_NAME) as (control, operators_store), users.sidecar("shop") as (_, shop):
         await control.snapshot()  # loads the functions
-        await shop.update_jobs("orders", "shop", {"a": Accept()})
+        await shop.jobs.update_jobs("orders", "shop", {"a": Accept()})
 
-        pages = operators_store.sample_jobs(JobQuery(), now_ms=0, max_jobs=9)
+        pages = operators_store.jobs.sample_jobs(JobQuery(), now_ms=0, max_jobs=9)
 
         assert [page.service async for page in pages if page.samples] == ["orders"]
 
@@ -217,17 +220,17 @@ async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(u
         await control.snapshot()  # loads the functions
     async with users.sidecar("shop") as (_, shop), users.sidecar("orders") as (_, orders):
         retry = Report(state=JobState.RETRYING, major=1, due_ms=9 * 10**12, has_children=True)
-        await orders.update_jobs("orders", "shop", {"a": retry, "b": retry})
-        await shop.update_jobs("orders", "shop", {"a": Cancel(cancelled_by="caller")})
+        await orders.jobs.update_jobs("orders", "shop", {"a": retry, "b": retry})
+        await shop.jobs.update_jobs("orders", "shop", {"a": Cancel(cancelled_by="caller")})
         with redis.Redis.from_url(users.url_for("evil")) as evil:  # a history whose keys `orders` may not read
             evil.hset("meshq:test:{quota}:jobs", "orders", "0 99999999999999")
 
-        assert [count.delayed for count in await orders.count_waiting_jobs(JobQuery(service="orders"), 0)] == [1]
+        assert [count.delayed for count in await orders.jobs.count_waiting_jobs(JobQuery(service="orders"), 0)] == [1]
         with pytest.raises(StoreUnavailableError):
-            await shop.pop_cancelled_parents("orders", max_count=9)
+            await shop.jobs.pop_cancelled_parents("orders", max_count=9)
         with redis.Redis.from_url(users.url_for("evil")) as evil, pytest.raises(redis.exceptions.NoPermissionError):
             evil.pexpire("meshq:test:cancelled:{orders}:parents", 0)
-        assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
+        assert await orders.jobs.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
 
 
 async def test_output_is_accessible_only_to_the_services_of_its_job_and_to_operators(users: ServiceUsers) -> None:
@@ -238,17 +241,17 @@ async def test_output_is_accessible_only_to_the_services_of_its_job_and_to_opera
         users.sidecar("evil") as (_, evil),
     ):
         await control.snapshot()  # loads the functions
-        await orders.update_jobs("orders", "shop", {"a": Report(state=JobState.RUNNING, lease_until_ms=1)})
+        await orders.jobs.update_jobs("orders", "shop", {"a": Report(state=JobState.RUNNING, lease_until_ms=1)})
         batch = OutputBatch([('""', "1")], key="1", acquired_ms=0)
-        assert await orders.append_job_output("orders", "shop", "a", batch) is AppendOutcome.APPENDED
-        await orders.update_jobs("orders", "shop", {"a": Report(state=JobState.SUCCEEDED)})
+        assert await orders.jobs.append_job_output("orders", "shop", "a", batch) is AppendOutcome.APPENDED
+        await orders.jobs.update_jobs("orders", "shop", {"a": Report(state=JobState.SUCCEEDED)})
 
         for reader in (shop, operator):
-            assert await reader.read_job_output("orders", "shop", "a", OutputPosition())
+            assert await reader.jobs.read_job_output("orders", "shop", "a", OutputPosition())
         with pytest.raises(StoreUnavailableError, match="denied a command"):
-            await evil.read_job_output("orders", "shop", "a", OutputPosition())
-        await shop.update_jobs("orders", "shop", {"a": Discard()})
-        assert await shop.read_job_output("orders", "shop", "a", OutputPosition()) is None
+            await evil.jobs.read_job_output("orders", "shop", "a", OutputPosition())
+        await shop.jobs.update_jobs("orders", "shop", {"a": Discard()})
+        assert await shop.jobs.read_job_output("orders", "shop", "a", OutputPosition()) is None
 
 
 async def test_delegation_is_accessible_only_to_its_two_services(users: ServiceUsers) -> None:
@@ -256,12 +259,12 @@ async def test_delegation_is_accessible_only_to_its_two_services(users: ServiceU
         await control.snapshot()  # loads the functions
     request = Delegation(state="requested")
     async with users.sidecar("shop") as (_, shop), users.sidecar("orders") as (_, orders):
-        await shop.put_delegation("orders", "shop", "delegation:a", request)
+        await shop.jobs.put_delegation("orders", "shop", "delegation:a", request)
         with pytest.raises(StoreUnavailableError):
-            await shop.put_delegation("orders", "mail", "delegation:b", request)
+            await shop.jobs.put_delegation("orders", "mail", "delegation:b", request)
 
-        assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "delegation:a")}
-        assert await orders.get_delegation("orders", "shop", "delegation:a") == request
+        assert await orders.jobs.pop_cancelled_parents("orders", max_count=9) == {("shop", "delegation:a")}
+        assert await orders.jobs.get_delegation("orders", "shop", "delegation:a") == request
 
 
 async def test_unique_jobs_and_checkpoints_are_accessible_only_to_their_services(users: ServiceUsers) -> None:
@@ -272,19 +275,19 @@ async def test_unique_jobs_and_checkpoints_are_accessible_only_to_their_services
             created_ms=round(time.time() * 1000), unique=Uniqueness(key="k"), max_postponement_ms=60_000
         )
         for job_id in ("a", "b"):
-            await shop.update_jobs("orders", "shop", {job_id: unique_job})
-        await orders.put_job_checkpoint("orders", "b", b"8")
+            await shop.jobs.update_jobs("orders", "shop", {job_id: unique_job})
+        await orders.job_data.put_job_checkpoint("orders", "b", b"8")
 
         assert await read_job(shop, "a") == (JobState.CANCELLED, None)
         with pytest.raises(StoreUnavailableError, match="denied a command"):
-            await shop.get_job_checkpoint("orders", "b")
+            await shop.job_data.get_job_checkpoint("orders", "b")
         with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
             keys = [*admin.scan_iter("*:unique:*"), *admin.scan_iter("*:checkpoint:*")]
             assert len(keys) == 3
             for command, key in product(("GET", "DEL"), keys):
                 with pytest.raises(redis.exceptions.NoPermissionError):
                     evil.execute_command(command, key)
-            await orders.update_jobs("orders", "shop", {"b": Report(state=JobState.SUCCEEDED)})
+            await orders.jobs.update_jobs("orders", "shop", {"b": Report(state=JobState.SUCCEEDED)})
             assert not admin.keys("*:unique:*")
 
 
@@ -298,24 +301,26 @@ async def test_service_registers_a_version_before_its_app_has_connected(users: S
 async def test_service_can_evict_but_not_read_the_responses_of_another(
     users: ServiceUsers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.registry.redis.store.client.RetentionLimits", lambda: RetentionLimits(max_bytes=10_000))
+    monkeypatch.setattr("meshq.store.client.RetentionLimits", lambda: RetentionLimits(max_bytes=10_000))
     async with (
         users.sidecar(OPERATOR_NAME) as (control, _),
         users.sidecar("orders") as (_, orders),
         users.sidecar("shop") as (_, shop),
     ):
         await control.snapshot()  # loads the functions
-        await orders.complete_key(KEY._replace(origin="origin"), "a", bytes(6000), 200, LONG_TTL_SECONDS)
+        await orders.idempotency.complete_key(KEY._replace(origin="origin"), "a", bytes(6000), 200, LONG_TTL_SECONDS)
         with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("shop")) as other:
             (response_key,) = admin.scan_iter("*:response:*")
             for command in (("GET", response_key), ("SET", response_key, "forged")):
                 with pytest.raises(redis.exceptions.NoPermissionError):
                     other.execute_command(*command)  # type: ignore[no-untyped-call]
 
-        await shop.unpin_responses("origin")
+        await shop.idempotency.unpin_responses("origin")
         assert await reserve(shop, "shop", "front", 6000)
 
-        assert await orders.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
+        assert await orders.idempotency.acquire_key(KEY, "b", LONG_TTL_SECONDS) == KeyLookup(
+            KeyState.NOT_STORED, status=200
+        )
 
 
 async def test_service_acl_denies_access_to_other_services_data(users: ServiceUsers) -> None:
@@ -323,11 +328,11 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))
         await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
         await registry.subscriptions.sync_subscriptions("orders", [PAID])
-        await store.acquire_key(KEY, "a", LONG_TTL_SECONDS)
-        await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
-        await store.update_jobs("billing", "orders", {"r": Accept()})
-        await store.update_jobs("billing", "orders", {"r": Report(state=JobState.SUCCEEDED, result=b"result")})
-        await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
+        await store.idempotency.acquire_key(KEY, "a", LONG_TTL_SECONDS)
+        await store.idempotency.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
+        await store.jobs.update_jobs("billing", "orders", {"r": Accept()})
+        await store.jobs.update_jobs("billing", "orders", {"r": Report(state=JobState.SUCCEEDED, result=b"result")})
+        await store.limits.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
         orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"quota" not in key}
         assert len(orders_data) >= 7
@@ -393,7 +398,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         with pytest.raises(RegistryUnavailableError, match="denied a command"):
             await registry.register(make_instance(service="postgres"))
         with pytest.raises(StoreUnavailableError, match="denied a command"):
-            await store.acquire_key(KEY, "evil", LONG_TTL_SECONDS)
+            await store.idempotency.acquire_key(KEY, "evil", LONG_TTL_SECONDS)
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
 
@@ -422,7 +427,7 @@ async def test_missing_lua_functions_are_reported_when_user_cannot_load_them(use
         async with users.sidecar(OPERATOR_NAME) as (control, _):
             await control.snapshot()
         await registry.register(make_instance())
-        assert await store.get_job("orders", "shop", "r") is None
+        assert await store.jobs.get_job("orders", "shop", "r") is None
 
 
 async def test_corrupt_data_from_one_service_does_not_hide_other_services(
@@ -616,7 +621,7 @@ async def test_service_reads_all_queue_depths_but_reports_only_its_own(users: Se
     async with users.sidecar(OPERATOR_NAME) as (control, _):
         await control.snapshot()  # loads the functions
     async with users.sidecar("orders") as (orders, store), users.sidecar("evil") as (evil, _):
-        assert await store.acquire_lease("depths:meshq.orders.v1", "orders-1", 600)
+        assert await store.leases.acquire_lease("depths:meshq.orders.v1", "orders-1", 600)
         await orders.reports.put_queue_depths("orders.v1", {"meshq.orders.v1.work": 7}, 600)
 
         for scope in ("orders.v1", "orders", "lost", REPORT_SCOPE):

@@ -23,10 +23,10 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
+from meshq.redis.remote import RemoteRedis
+from meshq.redis.sentinel import SentinelClient
+from meshq.redis.url import parse_redis_url
 from meshq.registry.redis.administration import RedisServerAdmin, RedisUserAdmin
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.client.sentinel import SentinelClient
-from meshq.registry.redis.client.url import parse_redis_url
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import SystemClock
 from tests.contract.broker.backends import eventually
@@ -91,7 +91,7 @@ async def test_missing_permission_is_named_in_error(redis_url: str) -> None:
             StoreUnavailableError,
             match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions .* that meshq needs",
         ):
-            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+            await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 async def test_command_denied_inside_a_function_is_reported_as_a_missing_permission(redis_url: str) -> None:
@@ -129,10 +129,10 @@ async def test_forged_history_name_does_not_fail_listings_on_redis_cluster(redis
     redis_cluster.flush()
     histories_key = "meshq:test:{quota}:jobs"
     async with open_registry_and_store(redis_cluster.url) as (_, store):
-        await store.update_jobs("orders", "shop", {"shop-1": Accept()})
+        await store.jobs.update_jobs("orders", "shop", {"shop-1": Accept()})
         with redis_cluster.owner(histories_key).client() as client:
             client.hset(histories_key, "}/evil", "1")
-        jobs, _ = await store.list_jobs(JobQuery(), now_ms=7)
+        jobs, _ = await store.jobs.list_jobs(JobQuery(), now_ms=7)
     assert [job.id for job in jobs] == ["shop-1"]
 
 
@@ -141,8 +141,8 @@ async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisClu
     async with open_registry_and_store(redis_cluster.url) as (registry, store):
         generation = await registry.register(make_instance())
         with redis_cluster.migrating_slot("meshq:test:claim:{orders}:new"):
-            assert await store.acquire_lease("new", "a", LONG_TTL_SECONDS)
-            assert await store.acquire_lease("new", "b", LONG_TTL_SECONDS) is False
+            assert await store.leases.acquire_lease("new", "a", LONG_TTL_SECONDS)
+            assert await store.leases.acquire_lease("new", "b", LONG_TTL_SECONDS) is False
         with (
             redis_cluster.migrating_slot("mq:{test:new}:inst"),
             pytest.raises(RegistryUnavailableError, match="is migrating the keys"),
@@ -155,7 +155,7 @@ async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisClu
                 pass
             assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
             await registry.set_state("orders", "a", generation, InstanceState.READY)
-            assert await store.acquire_lease(key, "a", LONG_TTL_SECONDS)
+            assert await store.leases.acquire_lease(key, "a", LONG_TTL_SECONDS)
         assert len((await registry.snapshot()).services) == 2
 
 
@@ -169,7 +169,7 @@ async def test_registry_and_store_recover_after_cluster_node_failure(redis_clust
             with pytest.raises(RegistryUnavailableError, match=r"Redis at the cluster at 127\.0\.0\.1:\d+, "):
                 await registry.snapshot()
             with suppress(StoreUnavailableError):
-                await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+                await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
         finally:
             await asyncio.to_thread(lost.start)
             await asyncio.to_thread(redis_cluster.wait_healthy)
@@ -180,7 +180,7 @@ async def test_registry_and_store_recover_after_cluster_node_failure(redis_clust
 async def wait_for_store_recovery(store: Store) -> None:
     async def starts() -> bool:
         with suppress(StoreUnavailableError):
-            return await store.acquire_lease("again", "a", LONG_TTL_SECONDS)
+            return await store.leases.acquire_lease("again", "a", LONG_TTL_SECONDS)
         return False
 
     await eventually(starts)
@@ -301,7 +301,7 @@ async def test_untrusted_certificate_error_suggests_setting_ca(tls_server: TlsRe
         with pytest.raises(
             StoreUnavailableError, match=r"has a certificate that meshq does not trust: .*; set MESHQ_TLS_CA"
         ):
-            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+            await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 # --- error messages ---------------------------------------------------------------------------------------------------
@@ -341,4 +341,4 @@ async def test_misconfigured_url_errors_name_the_cause(
         with pytest.raises(
             StoreUnavailableError, match=r"is a cluster node: use redis\+cluster:// in MESHQ_REGISTRY_URL"
         ):
-            await store.acquire_lease("orders", "a", LONG_TTL_SECONDS)
+            await store.leases.acquire_lease("orders", "a", LONG_TTL_SECONDS)

@@ -13,10 +13,10 @@ from redis import Redis
 from meshq.kube.access.policy import PasswordDeriver
 from meshq.kube.controller.redis_users import RedisUsers
 from meshq.kube.controller.users import ServerUsers
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.administration import ANONYMOUS_SENTINEL_USER, RedisServerAdmin, RedisUserAdmin, UserRules
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.store.client import RedisStore
 from meshq.settings.servers import ServerSettings
+from meshq.store.client import RedisStore
 from tests.support import ROOT
 from tests.support.servers import redis_sets
 from tests.support.servers.find import redis_host
@@ -164,7 +164,7 @@ async def test_service_needs_no_sentinel_password_once_anonymous_clients_may_ask
     for redis in (RemoteRedis(url), service_redis):  # the administrator loads the functions
         store = RedisStore(redis, settings.mesh)
         try:
-            assert await store.get_job("orders_shop", "orders_shop", job_id="unknown") is None
+            assert await store.jobs.get_job("orders_shop", "orders_shop", job_id="unknown") is None
         finally:
             await store.close()
 

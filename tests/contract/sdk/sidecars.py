@@ -21,11 +21,11 @@ from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.publisher import Publisher
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.settings import load_settings, with_instance_defaults
+from meshq.store.client import RedisStore
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
 from tests.support.servers.processes import free_port

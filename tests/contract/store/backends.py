@@ -11,10 +11,10 @@ from meshq.core.jobs.record import JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Report
 from meshq.interfaces import Store
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.store.client import RedisStore
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.runtime.clock import ManualClock
+from meshq.store.client import RedisStore
 
 SHORT_TTL_SECONDS = 0.3
 """TTL of entries that a test expects to expire. Redis uses real time, so no test assumes that they still exist."""
@@ -26,12 +26,12 @@ TIMEOUT_SECONDS = 60.0
 async def finish_job(store: Store, job_id: str, result: bytes, ttl_ms: int = 0, service: str = "orders") -> None:
     """Report the success of a job that `shop` has sent."""
     report = Report(state=JobState.SUCCEEDED, overrides_lease=True, result=result, result_ttl_ms=ttl_ms)
-    await store.update_jobs(service, "shop", {job_id: report})
+    await store.jobs.update_jobs(service, "shop", {job_id: report})
 
 
 async def read_job(store: Store, job_id: str, service: str = "orders") -> tuple[JobState | None, bytes | None]:
     """Return the state and the result of a job that `shop` has sent."""
-    record, result = await store.get_result(service, "shop", job_id)
+    record, result = await store.jobs.get_result(service, "shop", job_id)
     return None if record is None else record.state, result
 
 
@@ -107,4 +107,6 @@ class RedisStoreBackend(StoreBackend):
 async def reserve(
     store: Store, service: str, caller: str, size: int, result_class: ResultClass = ResultClass.LARGE
 ) -> bool:
-    return (await store.reserve_result(service, caller, size, ttl_ms=0, result_class=result_class)).is_granted
+    return (
+        await store.result_quota.reserve_result(service, caller, size, ttl_ms=0, result_class=result_class)
+    ).is_granted

@@ -40,27 +40,29 @@ async def fill_to(stores: RedisStoreBackend, fraction: float) -> None:
 
 async def apply_to_all(store: Store, service: str, count: int, update: JobUpdate) -> None:
     for start in range(0, count, 500):
-        await store.update_jobs(service, "shop", {f"j{n}": update for n in range(start, min(start + 500, count))})
+        await store.jobs.update_jobs(service, "shop", {f"j{n}": update for n in range(start, min(start + 500, count))})
 
 
 async def count_waiting(store: Store, service: str) -> int:
-    return (await store.count_jobs(JobQuery(service=service), now_ms=0))[JobState.QUEUED]
+    return (await store.jobs.count_jobs(JobQuery(service=service), now_ms=0))[JobState.QUEUED]
 
 
 async def test_full_redis_starts_no_job_but_stores_outcomes_and_cancellations(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    await store.update_jobs("orders", "shop", {"running": ACQUIRE, "waiting": Accept(), "unwanted": Accept()})
+    await store.jobs.update_jobs("orders", "shop", {"running": ACQUIRE, "waiting": Accept(), "unwanted": Accept()})
     await fill_to(stores, 1.1)
 
     await finish_job(store, "running", b"result")
-    await store.update_jobs("orders", "shop", {"unwanted": Cancel(cancelled_by="caller")})
-    replies = await store.update_jobs("orders", "shop", dict.fromkeys(("running", "waiting", "unwanted"), ACQUIRE))
+    await store.jobs.update_jobs("orders", "shop", {"unwanted": Cancel(cancelled_by="caller")})
+    replies = await store.jobs.update_jobs("orders", "shop", dict.fromkeys(("running", "waiting", "unwanted"), ACQUIRE))
 
     decisions = [replies[job_id].decision for job_id in ("running", "waiting", "unwanted")]
     assert decisions == [StartDecision.FINISHED, StartDecision.FULL, StartDecision.CANCELLED]
     assert await read_job(store, "running") == (JobState.SUCCEEDED, b"result")
     await fill_to(stores, 0.88)
-    assert (await store.update_jobs("orders", "shop", {"waiting": ACQUIRE}))["waiting"].decision is StartDecision.START
+    assert (await store.jobs.update_jobs("orders", "shop", {"waiting": ACQUIRE}))[
+        "waiting"
+    ].decision is StartDecision.START
 
 
 async def test_huge_backlog_leaves_room_for_other_backlogs_and_for_its_own_start(stores: RedisStoreBackend) -> None:
@@ -76,8 +78,8 @@ async def test_huge_backlog_leaves_room_for_other_backlogs_and_for_its_own_start
     assert 5000 <= await count_waiting(store, "huge") < 25_000
     assert await count_waiting(store, "normal") == 4000
     for service in ("huge", "last"):
-        assert service in [missed.service for missed in await store.trim_histories()]
-    assert (await store.update_jobs("huge", "shop", {"j24999": ACQUIRE}))["j24999"].decision is StartDecision.START
+        assert service in [missed.service for missed in await store.jobs.trim_histories()]
+    assert (await store.jobs.update_jobs("huge", "shop", {"j24999": ACQUIRE}))["j24999"].decision is StartDecision.START
 
 
 async def test_purge_stores_nothing_for_jobs_without_a_record(stores: RedisStoreBackend) -> None:
@@ -89,7 +91,7 @@ async def test_purge_stores_nothing_for_jobs_without_a_record(stores: RedisStore
 
     async with stores.redis() as client:
         assert len(await client.keys("*:job:*")) == 10
-    replies = await store.update_jobs("orders", "shop", {"j0": Check(attempt=1)})
+    replies = await store.jobs.update_jobs("orders", "shop", {"j0": Check(attempt=1)})
     assert replies["j0"].decision is StartDecision.CANCELLED
 
 
@@ -118,13 +120,13 @@ async def test_oldest_results_of_all_histories_go_first_but_none_that_is_guarant
     jobs = {"old": (now_ms - 6 * DAY_MS, 0), "new": (now_ms, 0), "explicit": (now_ms - 6 * DAY_MS, 600_000)}
     for caller, (created_ms, ttl_ms) in jobs.items():
         report = Report(state=JobState.SUCCEEDED, created_ms=created_ms, result=b"result", result_ttl_ms=ttl_ms)
-        await store.update_jobs("orders", caller, {"r": report})
+        await store.jobs.update_jobs("orders", caller, {"r": report})
     await stores.advance(2 * SHORT_TTL_SECONDS)
 
     for fraction, remaining in ((0.6, ["old", "new", "explicit"]), (0.7, ["new", "explicit"]), (0.8, ["explicit"])):
         await fill_to(stores, fraction)
-        await store.trim_histories()
-        assert [caller for caller in jobs if (await store.get_result("orders", caller, "r"))[1]] == remaining
+        await store.jobs.trim_histories()
+        assert [caller for caller in jobs if (await store.jobs.get_result("orders", caller, "r"))[1]] == remaining
 
 
 @pytest.mark.parametrize("obstacle", ["eviction", "no INFO"])

@@ -1,4 +1,4 @@
-"""Contract tests for `Store.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
+"""Contract tests for `LimitStore.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
 from meshq.core.jobs.limits import Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
 from meshq.interfaces import Store
@@ -12,12 +12,12 @@ def allowances_of(tenant: str, rate: str = "", concurrency: int = 0) -> list[All
 
 
 async def take(store: Store, allowances: list[Allowance], permit: str = "") -> Refusal | None:
-    return await store.use_allowances("ocr", AllowanceAction.TAKE, allowances, permit)
+    return await store.limits.use_allowances("ocr", AllowanceAction.TAKE, allowances, permit)
 
 
 async def try_use(store: Store, action: str, permit: str = "", depth: int = 0) -> bool:
     allowances = allowances_of("acme", concurrency=1)
-    return await store.use_allowances("ocr", AllowanceAction(action), allowances, permit, depth) is None
+    return await store.limits.use_allowances("ocr", AllowanceAction(action), allowances, permit, depth) is None
 
 
 async def test_rate_is_shared_and_reports_the_wait(stores: StoreBackend) -> None:
@@ -35,7 +35,7 @@ async def test_freed_permit_goes_to_a_woken_job_and_not_to_a_new_one(stores: Sto
     await stores.advance(0.2)  # beyond BRIEF_PERMIT_MS in use_allowances.lua
     await try_use(store, "release", "a")
 
-    assert [len(await store.pop_freed_allowances("ocr")) for _ in range(2)] == [1, 0]
+    assert [len(await store.limits.pop_freed_allowances("ocr")) for _ in range(2)] == [1, 0]
     assert not await try_use(store, "take", "c")
     assert [await try_use(store, "reserve") for _ in range(2)] == [True, False]
     assert [await try_use(store, "take-woken", permit) for permit in "bc"] == [True, False]

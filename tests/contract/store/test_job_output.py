@@ -16,21 +16,21 @@ LEASE_MS = 4_000_000_000_000
 
 async def start(store: Store, acquired_ms: int = 1) -> None:
     report = Report(state=JobState.RUNNING, overrides_lease=True, acquired_ms=acquired_ms, lease_until_ms=LEASE_MS)
-    await store.update_jobs("orders", "shop", {"j": report})
+    await store.jobs.update_jobs("orders", "shop", {"j": report})
 
 
 async def append(store: Store, data: str, acquired_ms: int = 1) -> AppendOutcome:
     batch = OutputBatch([('"p"', data)], key=f"{acquired_ms}{len(data)}{data[0]}", acquired_ms=acquired_ms)
-    return await store.append_job_output("orders", "shop", "j", batch)
+    return await store.jobs.append_job_output("orders", "shop", "j", batch)
 
 
 async def read(store: Store) -> list[bytes] | None:
-    output = await store.read_job_output("orders", "shop", "j", OutputPosition())
+    output = await store.jobs.read_job_output("orders", "shop", "j", OutputPosition())
     return None if output is None else [entry.json for entry in output.entries]
 
 
 async def measure_room(store: Store) -> int:
-    return await store.measure_room("orders", "shop", ResultClass.LARGE)
+    return await store.result_quota.measure_room("orders", "shop", ResultClass.LARGE)
 
 
 async def test_only_the_present_attempt_appends_and_a_discard_refunds_all_quota(stores: StoreBackend) -> None:
@@ -47,7 +47,7 @@ async def test_only_the_present_attempt_appends_and_a_discard_refunds_all_quota(
     entries = [b'{"part":"p","data":1}', b'{"part":"p","reset":true}', b'{"part":"p","data":%b}' % (b"3" * 5000)]
     assert await read(store) == entries
     assert 5000 < room - await measure_room(store) < 6000
-    await store.update_jobs("orders", "shop", {"j": Discard()})
+    await store.jobs.update_jobs("orders", "shop", {"j": Discard()})
     assert (await read(store), await measure_room(store)) == (None, room)
 
 
@@ -75,13 +75,13 @@ async def test_output_and_its_charge_last_while_the_job_waits_for_a_year() -> No
     for _ in range(366):
         due_ms = stores.clock.mesh_ms() + round(DAY_SECONDS * 1000)
         waiting = Report(state=JobState.RETRYING, overrides_lease=True, acquired_ms=1, due_ms=due_ms)
-        await store.update_jobs("orders", "shop", {"j": waiting})
+        await store.jobs.update_jobs("orders", "shop", {"j": waiting})
         await stores.advance(DAY_SECONDS)
 
     assert await read(store) == [b'{"part":"p","data":1}']
     assert 0 < room - await measure_room(store) < 1000
     await finish_job(store, "j", b"", ttl_ms=60_000)
-    await store.update_jobs("orders", "shop", {"j": Keep(result_ttl_ms=120_000)})
+    await store.jobs.update_jobs("orders", "shop", {"j": Keep(result_ttl_ms=120_000)})
     await stores.advance(100)
     assert await read(store)
     await stores.advance(40)

@@ -10,11 +10,11 @@ from redis import Redis
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Report
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.store import job_summary
-from meshq.registry.redis.store.client import RedisStore
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.runtime.clock import ManualClock
+from meshq.store.client import RedisStore
+from meshq.store.jobs import summary
 from tests.contract.store.backends import StoreBackend
 from tests.support.servers.find import dedicated_redis
 
@@ -39,19 +39,19 @@ def finish(number, state, replays=0):
 
 
 async def write(store, updates):
-    await store.update_jobs("ocr", "front", {f"j{number}": update for number, update in updates.items()})
+    await store.jobs.update_jobs("ocr", "front", {f"j{number}": update for number, update in updates.items()})
 
 
 async def check(summarizer, scanner):
     for query in QUERIES:
-        listing = await scanner.list_jobs(query._replace(limit=2000), NOW_MS)
-        assert (await summarizer.list_jobs(query._replace(limit=9), NOW_MS)).jobs == listing.jobs[:9]
+        listing = await scanner.jobs.list_jobs(query._replace(limit=2000), NOW_MS)
+        assert (await summarizer.jobs.list_jobs(query._replace(limit=9), NOW_MS)).jobs == listing.jobs[:9]
         if query in QUERIES[:3]:
-            counts = Counter(await summarizer.count_jobs(query, NOW_MS))
+            counts = Counter(await summarizer.jobs.count_jobs(query, NOW_MS))
             assert counts == Counter(job.record.state for job in listing.jobs)
-    pages = [page async for page in summarizer.sample_jobs(JobQuery(), NOW_MS, max_jobs=2000)]
+    pages = [page async for page in summarizer.jobs.sample_jobs(JobQuery(), NOW_MS, max_jobs=2000)]
     sampled = Counter(sample.state for page in pages for sample in page.samples.elements())
-    assert sampled == Counter(await summarizer.count_jobs(JobQuery(), NOW_MS))
+    assert sampled == Counter(await summarizer.jobs.count_jobs(JobQuery(), NOW_MS))
 
 
 async def test_summary_follows_late_finishers_evictions_and_replays(stores: StoreBackend):
@@ -63,7 +63,7 @@ async def test_summary_follows_late_finishers_evictions_and_replays(stores: Stor
     for start in range(0, 900, 300):
         batch = numbers[start : start + 300]
         await write(writer, {number: accept(number) for number in batch})
-        await summarizer.refresh_job_summaries()
+        await summarizer.jobs.refresh_job_summaries()
         replayed, failed = failed, batch[::10]
         await write(writer, {number: accept(number, replays=1) for number in replayed})
         await write(writer, {number: finish(number, JobState.SUCCEEDED, replays=1) for number in replayed[1:]})
@@ -75,12 +75,12 @@ async def test_summary_follows_late_finishers_evictions_and_replays(stores: Stor
 async def test_replay_that_succeeds_between_two_searches_changes_the_counts(stores: StoreBackend):
     store = await stores.connect()
     await write(store, {1: finish(1, JobState.FAILED)})
-    assert (await store.count_jobs(JobQuery(), NOW_MS))[JobState.FAILED] == 1
+    assert (await store.jobs.count_jobs(JobQuery(), NOW_MS))[JobState.FAILED] == 1
 
     await write(store, {1: accept(1, replays=1)})
     await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
 
-    assert +Counter(await store.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 1}
+    assert +Counter(await store.jobs.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 1}
 
 
 async def test_old_job_that_takes_the_place_of_an_evicted_one_is_found(stores: StoreBackend):
@@ -88,13 +88,13 @@ async def test_old_job_that_takes_the_place_of_an_evicted_one_is_found(stores: S
     store = await stores.connect()
     await write(store, {10: finish(10, JobState.SUCCEEDED), 20: finish(20, JobState.SUCCEEDED)})
     await write(store, {30: finish(30, JobState.SUCCEEDED)})
-    await store.refresh_job_summaries()
+    await store.jobs.refresh_job_summaries()
 
     await write(store, {40: finish(40, JobState.FAILED)})
     await write(store, {40: accept(40, replays=1)})
     await write(store, {2: finish(2, JobState.FAILED)})
 
-    listing = await store.list_jobs(JobQuery(states=frozenset({JobState.FAILED})), NOW_MS)
+    listing = await store.jobs.list_jobs(JobQuery(states=frozenset({JobState.FAILED})), NOW_MS)
     assert [job.id for job in listing.jobs] == ["j2"]
 
 
@@ -107,15 +107,15 @@ class SlowRedis(EmbeddedRedis):
 @pytest.mark.smoke
 @pytest.mark.virtual_time
 async def test_history_that_takes_minutes_to_load_is_loaded_only_once(monkeypatch):
-    monkeypatch.setattr(job_summary, "PAGE_SIZE", 2)
+    monkeypatch.setattr(summary, "PAGE_SIZE", 2)
     clock = asyncio.get_running_loop().time
     store = RedisStore(SlowRedis(ManualClock()), "test")
     await write(store, {number: finish(number, JobState.FAILED) for number in range(100)})
     started_at = clock()
-    await store.refresh_job_summaries()
+    await store.jobs.refresh_job_summaries()
     loaded_at = clock()
 
-    counts = await store.count_jobs(JobQuery(), NOW_MS)
+    counts = await store.jobs.count_jobs(JobQuery(), NOW_MS)
 
     assert counts[JobState.FAILED] == 100
     assert loaded_at - started_at > 100
@@ -132,7 +132,7 @@ async def test_writes_that_a_failover_has_undone_leave_the_counts():
         replicated = {key: admin.dump(key) for key in admin.scan_iter()}
         await write(store, {1: accept(1, replays=1)})
         await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
-        await store.refresh_job_summaries()
+        await store.jobs.refresh_job_summaries()
 
         admin.flushall()
         for key, value in replicated.items():
@@ -140,5 +140,5 @@ async def test_writes_that_a_failover_has_undone_leave_the_counts():
         admin.replicaof("127.0.0.1", admin.config_get("port")["port"])
         admin.replicaof("NO", "ONE")
 
-        assert +Counter(await store.count_jobs(JobQuery(), NOW_MS)) == {JobState.FAILED: 1}
+        assert +Counter(await store.jobs.count_jobs(JobQuery(), NOW_MS)) == {JobState.FAILED: 1}
         await store.close()

@@ -14,10 +14,10 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.updates import Accept, Cancel, Report
 from meshq.interfaces import KeyLookup, KeyState, Store, StoreDataError, StoreFullError, StoreUnavailableError
-from meshq.registry.redis.client.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
+from meshq.store.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
+from meshq.store.client import RedisStore
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import (
     LONG_TTL_SECONDS,
@@ -44,26 +44,26 @@ def stores(redis_url: str) -> RedisStoreBackend:
 
 def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
     return [
-        lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS),
-        lambda: store.complete_key(IdempotencyKey("orders", "k", "d"), "a", b"yes", 200, LONG_TTL_SECONDS),
-        lambda: store.release_key(IdempotencyKey("orders", "k", "d"), "a"),
+        lambda: store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS),
+        lambda: store.idempotency.complete_key(IdempotencyKey("orders", "k", "d"), "a", b"yes", 200, LONG_TTL_SECONDS),
+        lambda: store.idempotency.release_key(IdempotencyKey("orders", "k", "d"), "a"),
         lambda: reserve(store, "orders", "shop", LARGE_RESPONSE_BYTES),
-        lambda: store.update_jobs(
+        lambda: store.jobs.update_jobs(
             "orders", "shop", {"r": Report(state=JobState.SUCCEEDED, result=b"result"), "r2": Accept()}
         ),
         lambda: read_job(store, "r"),
-        lambda: store.update_jobs("orders", "shop", {"r": Cancel(cancelled_by="caller")}),
-        lambda: store.get_job("orders", "shop", "r"),
-        lambda: store.acquire_lease("copy", "a", LONG_TTL_SECONDS),
-        lambda: store.put_offset("copy", 1),
-        lambda: store.get_offset("copy"),
+        lambda: store.jobs.update_jobs("orders", "shop", {"r": Cancel(cancelled_by="caller")}),
+        lambda: store.jobs.get_job("orders", "shop", "r"),
+        lambda: store.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS),
+        lambda: store.named_values.put_offset("copy", 1),
+        lambda: store.named_values.get_offset("copy"),
     ]
 
 
 async def wait_for_recovery(store: Store) -> None:
     async def starts() -> bool:
         try:
-            return await store.acquire_lease("back", "a", LONG_TTL_SECONDS)
+            return await store.leases.acquire_lease("back", "a", LONG_TTL_SECONDS)
         except StoreUnavailableError:
             return False
 
@@ -86,8 +86,8 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
                 assert "did not respond" not in str(error.value), "it fails without waiting for its timeout"
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
-        assert await store.acquire_lease("back", "b", LONG_TTL_SECONDS) is False
-        assert await store.get_job("orders", "shop", "r") is None, "Redis lost its data"
+        assert await store.leases.acquire_lease("back", "b", LONG_TTL_SECONDS) is False
+        assert await store.jobs.get_job("orders", "shop", "r") is None, "Redis lost its data"
     finally:
         await store.close()
 
@@ -98,7 +98,7 @@ async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_r
     await store.open()
     try:
         with pytest.raises(StoreUnavailableError):
-            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+            await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
     finally:
@@ -108,10 +108,10 @@ async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_r
 async def test_broken_idle_connection_is_replaced_without_failing_an_operation(fault_redis: RedisServer) -> None:
     store = RedisStore(RemoteRedis(fault_redis.url), "test", timeout=TIMEOUT_SECONDS)
     try:
-        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+        await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
         await asyncio.to_thread(fault_redis.stop)
         await asyncio.to_thread(fault_redis.start)
-        assert await store.acquire_lease("r", "b", LONG_TTL_SECONDS) is True
+        assert await store.leases.acquire_lease("r", "b", LONG_TTL_SECONDS) is True
     finally:
         await store.close()
 
@@ -141,7 +141,7 @@ async def test_store_operations_fail_immediately_after_a_redis_timeout() -> None
             for _ in range(5):
                 with pytest.raises(StoreUnavailableError, match=r"did not respond within 1 s"):
                     async with asyncio.timeout(0):  # expires if the call waits at all
-                        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+                        await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
         finally:
             await store.close()
 
@@ -152,7 +152,7 @@ async def test_error_message_does_not_contain_password(fault_redis: RedisServer)
     )
     try:
         with pytest.raises(StoreUnavailableError) as raised:
-            await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+            await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
         assert "tops3cret" not in str(raised.value)
     finally:
         await store.close()
@@ -160,23 +160,23 @@ async def test_error_message_does_not_contain_password(fault_redis: RedisServer)
 
 async def test_closed_store_fails_pending_and_new_operations(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    pending = asyncio.ensure_future(store.acquire_lease("r", "a", LONG_TTL_SECONDS))
+    pending = asyncio.ensure_future(store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS))
     await run_loop_once()
     await store.close()
     with pytest.raises(StoreUnavailableError):
         await pending
     with pytest.raises(StoreUnavailableError):
-        await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
+        await store.leases.acquire_lease("r", "a", LONG_TTL_SECONDS)
 
 
 async def test_cancelled_operation_leaves_store_usable(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for n in range(20):
-        pending = asyncio.ensure_future(store.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS))
+        pending = asyncio.ensure_future(store.leases.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS))
         await asyncio.wait([pending], timeout=0.0001 * n)
         pending.cancel()
         await asyncio.wait([pending])
-    assert await store.acquire_lease("last", "a", LONG_TTL_SECONDS)
+    assert await store.leases.acquire_lease("last", "a", LONG_TTL_SECONDS)
 
 
 def test_non_redis_url_scheme_is_rejected() -> None:
@@ -203,22 +203,24 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
     backend, key = RedisStoreBackend(fault_redis.url), IdempotencyKey("orders", "k", "d")
     store = await backend.connect()
     try:
-        assert await store.acquire_key(key, "a", LONG_TTL_SECONDS) == NEW
+        assert await store.idempotency.acquire_key(key, "a", LONG_TTL_SECONDS) == NEW
         async with backend.redis() as client:
             await client.config_set("maxmemory", 1)
             for write in (
-                store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
-                store.put_offset("new", 1, LONG_TTL_SECONDS),
+                store.idempotency.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
+                store.named_values.put_offset("new", 1, LONG_TTL_SECONDS),
             ):
                 with pytest.raises(StoreFullError, match=r"is full and rejects writes: raise its maxmemory$"):
                     await write
             for operation in all_operations(store):
                 await operation()
-            assert await store.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=200)
+            assert await store.idempotency.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(
+                KeyState.NOT_STORED, status=200
+            )
 
             await client.execute_command("ACL", "SETUSER", "default", "-info")
             with pytest.raises(StoreFullError):
-                await store.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
+                await store.idempotency.acquire_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
             await client.config_set("maxmemory", 0)
     finally:
         await backend.close()
@@ -229,7 +231,7 @@ async def test_cached_response_makes_room_for_a_result_in_a_nearly_full_redis(fa
     store = await backend.connect()
     try:
         for number in range(100):
-            await store.complete_key(
+            await store.idempotency.complete_key(
                 IdempotencyKey("orders", f"k{number}", "d"), "a", bytes(40_000), 200, LONG_TTL_SECONDS
             )
         async with backend.redis() as client:
@@ -269,16 +271,16 @@ async def test_idempotency_key_evicted_by_redis_is_not_treated_as_new(
         try:
             store = await backend.connect()
             assert "maxmemory-policy to noeviction" in caplog.text
-            assert await store.acquire_key(handled, "a", LONG_TTL_SECONDS) == NEW
-            await store.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
+            assert await store.idempotency.acquire_key(handled, "a", LONG_TTL_SECONDS) == NEW
+            await store.idempotency.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
             while await client.keys("meshq:*:dedup:*"):
                 # use one connection, because client buffers count toward maxmemory
                 await client.set(f"{random.random()}", b"x" * 2**16, ex=600)
             with pytest.raises(StoreUnavailableError, match="meshq cannot determine whether this call is a duplicate"):
-                await store.acquire_key(handled, "b", LONG_TTL_SECONDS)
+                await store.idempotency.acquire_key(handled, "b", LONG_TTL_SECONDS)
             await client.config_set("maxmemory-policy", "noeviction")
             await client.config_set("maxmemory", 0)
-            assert await store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS) == NEW
+            assert await store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS) == NEW
         finally:
             await backend.close()
 
@@ -291,7 +293,7 @@ async def test_failed_operation_does_not_affect_the_others_in_its_batch(stores: 
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, StoreUnavailableError)]
     assert failed == [0], "the lookup of that key, which the two writes leave alone"
-    assert await store.acquire_lease("r2", "a", LONG_TTL_SECONDS), "Redis is still available"
+    assert await store.leases.acquire_lease("r2", "a", LONG_TTL_SECONDS), "Redis is still available"
 
 
 # --- round trips ------------------------------------------------------------------------------------------------------------
@@ -309,7 +311,7 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     async with stores.redis() as client:
         await client.config_resetstat()
-        leases = (store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in range(100))
+        leases = (store.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in range(100))
         reads = (read_job(store, f"r{n}") for n in range(100))
         await asyncio.gather(*leases, *reads)
         assert await count_function_calls(client) == 2
@@ -318,11 +320,11 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
 async def test_batch_size_is_limited_to_max_items(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     calls = range(3 * MAX_ITEMS_PER_CALL)
-    outcomes = await asyncio.gather(*(store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
+    outcomes = await asyncio.gather(*(store.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
     assert outcomes == [True] * len(calls)
     async with stores.redis() as client:
         await client.config_resetstat()
-        await asyncio.gather(*(store.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
+        await asyncio.gather(*(store.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS) for _ in calls))
         assert await count_function_calls(client) == 3
 
 
@@ -339,15 +341,17 @@ async def test_writes_are_rejected_when_the_write_queue_exceeds_its_byte_limit(s
 
 async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(stores: RedisStoreBackend) -> None:
     store, key = await stores.connect(), IdempotencyKey("orders", "k", "d")
-    await store.acquire_key(key, "a", LONG_TTL_SECONDS)  # loads the functions, which the lower limit could reject
+    await store.idempotency.acquire_key(
+        key, "a", LONG_TTL_SECONDS
+    )  # loads the functions, which the lower limit could reject
     async with stores.redis() as client:
         limit = await client.config_get("proto-max-bulk-len")
         await client.config_set("proto-max-bulk-len", "1mb")
         try:
-            await store.complete_key(key, "a", bytes(2 * 2**20), 201, LONG_TTL_SECONDS)
+            await store.idempotency.complete_key(key, "a", bytes(2 * 2**20), 201, LONG_TTL_SECONDS)
         finally:
             await client.config_set("proto-max-bulk-len", limit["proto-max-bulk-len"])
-    assert await store.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=201)
+    assert await store.idempotency.acquire_key(key, "b", LONG_TTL_SECONDS) == KeyLookup(KeyState.NOT_STORED, status=201)
 
 
 async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBackend) -> None:
@@ -356,7 +360,7 @@ async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBac
     watch = asyncio.ensure_future(registry.wait_for_change(0, 90))
     try:
         for n in range(50):
-            assert await store.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS)
+            assert await store.leases.acquire_lease(f"r{n}", "a", LONG_TTL_SECONDS)
         assert not watch.done()
     finally:
         watch.cancel()
@@ -373,7 +377,7 @@ async def test_job_record_with_invalid_utf8_is_unreadable(stores: RedisStoreBack
     async with stores.redis() as client:
         await client.set("meshq:test:job:{orders/shop}:r", b"\x91\xa1\xff", xx=True)
     with pytest.raises(StoreDataError):
-        await store.get_job("orders", "shop", "r")
+        await store.jobs.get_job("orders", "shop", "r")
 
 
 async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
@@ -381,7 +385,7 @@ async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
 ) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
-    await store.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS)
+    await store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS)
     async with stores.redis() as client:
         keys = {key.decode() for key in await client.keys()}
         lasting = {key for key in keys if await client.pttl(key) < 0}
@@ -409,7 +413,7 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     other = RedisStore(RemoteRedis(stores.url), "other", timeout=TIMEOUT_SECONDS)
     try:
-        assert await other.get_job("orders", "shop", "r") is None
+        assert await other.jobs.get_job("orders", "shop", "r") is None
     finally:
         await other.close()
 
@@ -417,14 +421,14 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
 async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_others(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for caller in ("evil", "shop"):
-        await store.update_jobs("orders", caller, {f"{caller}-1": Accept()})
+        await store.jobs.update_jobs("orders", caller, {f"{caller}-1": Accept()})
     async with stores.redis() as client:
         for index in ("unfinished", "waiting"):
             await client.set(f"meshq:test:jobs:{{orders/evil}}:{index}", "not an index")
-    jobs, gaps = await store.list_jobs(JobQuery(), 7)
+    jobs, gaps = await store.jobs.list_jobs(JobQuery(), 7)
     assert ([job.id for job in jobs], gaps.missed_ms) == (["shop-1"], 7)
-    assert (await store.count_jobs(JobQuery(), 7))[JobState.QUEUED] == 1
-    assert await store.count_waiting_jobs(JobQuery(), 7) == []
+    assert (await store.jobs.count_jobs(JobQuery(), 7))[JobState.QUEUED] == 1
+    assert await store.jobs.count_waiting_jobs(JobQuery(), 7) == []
 
 
 @pytest.mark.parametrize("new_field", ["", 0])
@@ -433,11 +437,11 @@ async def test_field_that_a_later_release_has_appended_is_kept_and_does_not_affe
 ) -> None:
     store = await stores.connect()
     jobs = {f"top-{n}": Accept(created_ms=2) for n in range(100)} | {"child": Accept(created_ms=1, parent="top-1")}
-    await store.update_jobs("orders", "shop", jobs)
+    await store.jobs.update_jobs("orders", "shop", jobs)
     async with stores.redis() as client:
         for key in await client.keys("meshq:test:job:*"):
             await client.set(key, msgpack.packb([*msgpack.unpackb(await client.get(key)), new_field]))
-        await store.update_jobs(
+        await store.jobs.update_jobs(
             "orders", "shop", {"child": Cancel(cancelled_by="caller"), "top-1": Cancel(cancelled_by="caller")}
         )
         assert msgpack.unpackb(await client.get("meshq:test:job:{orders/shop}:child"))[
@@ -445,10 +449,10 @@ async def test_field_that_a_later_release_has_appended_is_kept_and_does_not_affe
         ] == [new_field]
 
         await client.config_resetstat()
-        children, _ = await store.list_jobs(JobQuery(is_child=True, limit=1), now_ms=0)
+        children, _ = await store.jobs.list_jobs(JobQuery(is_child=True, limit=1), now_ms=0)
         assert [job.id for job in children] == ["child"]
         assert await count_function_calls(client) == 3, "Redis itself rejects the other jobs: one scan for each index"
-    assert len((await store.list_jobs(JobQuery(is_child=False, limit=200), now_ms=0)).jobs) == 100
+    assert len((await store.jobs.list_jobs(JobQuery(is_child=False, limit=200), now_ms=0)).jobs) == 100
 
 
 async def test_number_of_limit_buckets_is_bounded_and_idle_ones_are_freed(stores: RedisStoreBackend) -> None:

@@ -25,20 +25,22 @@ SUCCEEDED = JobState.SUCCEEDED
 
 
 async def fail_job(store: Store, result: bytes | None) -> None:
-    await store.update_jobs("orders", "shop", {"r": Report(state=JobState.FAILED, overrides_lease=True, result=result)})
+    await store.jobs.update_jobs(
+        "orders", "shop", {"r": Report(state=JobState.FAILED, overrides_lease=True, result=result)}
+    )
 
 
 async def test_result_is_stored_with_the_final_state_whenever_the_acceptance_arrives(stores: StoreBackend) -> None:
     worker, caller = await stores.connect(), await stores.connect()
-    await caller.update_jobs("orders", "shop", {"early": Accept()})
+    await caller.jobs.update_jobs("orders", "shop", {"early": Accept()})
     assert await read_job(caller, "early") == (JobState.QUEUED, None)
 
     for job_id in ("early", "late"):
         await finish_job(worker, job_id, b"\x00\xffresult")
-    await caller.update_jobs("orders", "shop", {"late": Accept()})
+    await caller.jobs.update_jobs("orders", "shop", {"late": Accept()})
 
     assert await read_job(caller, "early") == await read_job(caller, "late") == (SUCCEEDED, b"\x00\xffresult")
-    assert await caller.get_result("orders", "other", "early") == (None, None)
+    assert await caller.jobs.get_result("orders", "other", "early") == (None, None)
 
 
 async def test_failure_is_replaced_by_any_later_outcome_but_a_success_is_final(stores: StoreBackend) -> None:
@@ -56,14 +58,14 @@ async def test_failure_is_replaced_by_any_later_outcome_but_a_success_is_final(s
 async def test_purge_of_a_leftover_copy_keeps_the_failure(stores: StoreBackend) -> None:
     store = await stores.connect()
     await fail_job(store, b"failure")
-    await store.update_jobs("orders", "shop", {"r": Report(state=JobState.CANCELLED, overrides_lease=True)})
+    await store.jobs.update_jobs("orders", "shop", {"r": Report(state=JobState.CANCELLED, overrides_lease=True)})
     assert await read_job(store, "r") == (JobState.FAILED, b"failure")
 
 
 async def test_replay_deletes_the_failure(stores: StoreBackend) -> None:
     store = await stores.connect()
     await fail_job(store, b"failure")
-    await store.update_jobs("orders", "shop", {"r": Accept(replays=1)})
+    await store.jobs.update_jobs("orders", "shop", {"r": Accept(replays=1)})
     assert await read_job(store, "r") == (JobState.QUEUED, None)
 
 
@@ -75,10 +77,10 @@ async def test_new_submission_reopens_a_success_only_after_its_result_has_expire
     await stores.advance(2 * SHORT_TTL_SECONDS)
     assert await read_job(store, "expired") == (SUCCEEDED, None)
 
-    record = await store.get_job("orders", "shop", "kept")
+    record = await store.jobs.get_job("orders", "shop", "kept")
     assert record is not None
     submission = Accept(created_ms=record.result_until_ms, submission="second")
-    await store.update_jobs("orders", "shop", {"expired": submission, "kept": submission})
+    await store.jobs.update_jobs("orders", "shop", {"expired": submission, "kept": submission})
 
     assert [await read_job(store, job_id) for job_id in ("expired", "kept")] == [
         (JobState.QUEUED, None),
@@ -104,12 +106,12 @@ async def test_later_update_does_not_shorten_the_retention_of_a_result(
 ) -> None:
     store = await stores.connect()
     await finish_job(store, "r", b"result", ttl_ms=600_000)
-    before = await store.get_job("orders", "shop", "r")
+    before = await store.jobs.get_job("orders", "shop", "r")
 
-    await store.update_jobs("orders", "shop", {"r": update})
+    await store.jobs.update_jobs("orders", "shop", {"r": update})
     await stores.advance(2 * SHORT_TTL_SECONDS)
 
-    after, result = await store.get_result("orders", "shop", "r")
+    after, result = await store.jobs.get_result("orders", "shop", "r")
     assert before is not None
     assert after is not None
     assert (after.result_until_ms, result) == (before.result_until_ms, b"result")
@@ -123,14 +125,14 @@ async def test_evicted_job_keeps_its_record_and_result_only_while_they_are_guara
     await finish_job(store, "a-default", b"result")
     await finish_job(store, "b-explicit", b"result", ttl_ms=600_000)
     await finish_job(store, "c-awaited", b"result")
-    await store.update_jobs("orders", "shop", {"c-awaited": Keep(result_ttl_ms=600_000)})
-    await store.update_jobs("orders", "shop", {"d-status": Report(state=SUCCEEDED, result_ttl_ms=600_000)})
+    await store.jobs.update_jobs("orders", "shop", {"c-awaited": Keep(result_ttl_ms=600_000)})
+    await store.jobs.update_jobs("orders", "shop", {"d-status": Report(state=SUCCEEDED, result_ttl_ms=600_000)})
     for number in range(3):
         await finish_job(store, f"listed-{number}", b"result")
 
     await stores.advance(2 * SHORT_TTL_SECONDS)
 
-    assert await store.get_result("orders", "shop", "a-default") == (None, None)
+    assert await store.jobs.get_result("orders", "shop", "a-default") == (None, None)
     assert await read_job(store, "d-status") == (SUCCEEDED, None)
     for job_id in ("b-explicit", "c-awaited", "listed-0"):
         assert await read_job(store, job_id) == (SUCCEEDED, b"result")
@@ -139,32 +141,34 @@ async def test_evicted_job_keeps_its_record_and_result_only_while_they_are_guara
 async def test_quota_counts_a_large_result_while_it_is_kept_and_until_it_is_discarded(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=400_000)
     store = await stores.connect()
-    whole = await store.measure_room("orders", "shop", ResultClass.LARGE)
+    whole = await store.result_quota.measure_room("orders", "shop", ResultClass.LARGE)
     assert whole == 300_000 - 512
 
     assert (
-        await store.reserve_result("orders", "shop", 100_000, ttl_ms=60_000, result_class=ResultClass.LARGE)
+        await store.result_quota.reserve_result(
+            "orders", "shop", 100_000, ttl_ms=60_000, result_class=ResultClass.LARGE
+        )
     ).is_granted
     report = Report(state=SUCCEEDED, result=bytes(100_000), result_bytes=100_512, result_ttl_ms=60_000)
-    await store.update_jobs("orders", "shop", {"job": report})
-    await store.update_jobs("orders", "shop", {"job": Keep(result_ttl_ms=3_600_000)})
-    assert await store.measure_room("orders", "shop", ResultClass.LARGE) == whole - 100_512
+    await store.jobs.update_jobs("orders", "shop", {"job": report})
+    await store.jobs.update_jobs("orders", "shop", {"job": Keep(result_ttl_ms=3_600_000)})
+    assert await store.result_quota.measure_room("orders", "shop", ResultClass.LARGE) == whole - 100_512
     assert await reserve(store, "orders", "shop", 10**7, ResultClass.SMALL), "small results need no quota"
 
     for _ in range(2):
-        await store.update_jobs("orders", "shop", {"job": Discard()})
-        assert await store.measure_room("orders", "shop", ResultClass.LARGE) == whole
+        await store.jobs.update_jobs("orders", "shop", {"job": Discard()})
+        assert await store.result_quota.measure_room("orders", "shop", ResultClass.LARGE) == whole
     assert await read_job(store, "job") == (SUCCEEDED, None)
 
 
 async def test_line_for_room_is_in_the_order_of_creation(stores: StoreBackend) -> None:
     store = await stores.connect()
 
-    places = [await store.join_room_line("orders", "shop", cursor, LONG_TTL_SECONDS) for cursor in "bcab"]
-    await store.join_room_line("orders", "shop", "a", ttl_seconds=0)
+    places = [await store.result_quota.join_room_line("orders", "shop", cursor, LONG_TTL_SECONDS) for cursor in "bcab"]
+    await store.result_quota.join_room_line("orders", "shop", "a", ttl_seconds=0)
 
     assert places == [(0, 1), (1, 2), (0, 3), (1, 3)]
-    assert await store.join_room_line("orders", "shop", "c", LONG_TTL_SECONDS) == (1, 2)
+    assert await store.result_quota.join_room_line("orders", "shop", "c", LONG_TTL_SECONDS) == (1, 2)
 
 
 async def test_youngest_parent_gives_way_only_if_no_blocked_parent_can_continue(stores: StoreBackend) -> None:
@@ -174,7 +178,7 @@ async def test_youngest_parent_gives_way_only_if_no_blocked_parent_can_continue(
     async def report(created_ms: int, held_bytes: int, needed_bytes: int, *child_ids: str) -> bool | None:
         room = {"pages": HeldRoom(held_bytes, needed_bytes)}
         parent = BlockedParent("books", f"job{created_ms}", created_ms, room, child_ids)
-        return await store.report_blocked_parent(parent, LONG_TTL_SECONDS, min_deadlock_seconds=0)
+        return await store.result_quota.report_blocked_parent(parent, LONG_TTL_SECONDS, min_deadlock_seconds=0)
 
     assert not await report(1, held_bytes=200_000, needed_bytes=50_000)
     assert not await report(3, held_bytes=0, needed_bytes=50_000)
@@ -188,14 +192,14 @@ async def test_youngest_parent_gives_way_only_if_no_blocked_parent_can_continue(
 
 async def test_job_is_found_by_its_id_alone(stores: StoreBackend) -> None:
     job_id = make_nonce("proof", "shop", "orders")
-    await (await stores.connect()).update_jobs("mail", "shop", {job_id: Accept()})  # a forgery
-    await (await stores.connect()).update_jobs("orders", "shop", {job_id: Accept()})
+    await (await stores.connect()).jobs.update_jobs("mail", "shop", {job_id: Accept()})  # a forgery
+    await (await stores.connect()).jobs.update_jobs("orders", "shop", {job_id: Accept()})
     store = await stores.connect()
 
-    job = await store.find_job(job_id)
+    job = await store.jobs.find_job(job_id)
 
-    assert (job and job.service, await store.find_callee("shop", job_id)) == ("orders", "orders")
-    assert (await store.find_job("0" * 32), await store.find_callee("other", job_id)) == (None, "")
+    assert (job and job.service, await store.jobs.find_callee("shop", job_id)) == ("orders", "orders")
+    assert (await store.jobs.find_job("0" * 32), await store.jobs.find_callee("other", job_id)) == (None, "")
 
 
 @pytest.mark.long

@@ -33,24 +33,24 @@ def stores(redis_url: str) -> RedisStoreBackend:
 
 async def check_store(store: Store, name: str) -> None:
     with suppress(StoreDataError):
-        await store.get_job("orders", "shop", "job")
-    await store.list_jobs(JobQuery(), now_ms=0)
-    await store.count_jobs(JobQuery(), now_ms=0)
-    _ = [page async for page in store.sample_jobs(JobQuery(), now_ms=0, max_jobs=1)]
+        await store.jobs.get_job("orders", "shop", "job")
+    await store.jobs.list_jobs(JobQuery(), now_ms=0)
+    await store.jobs.count_jobs(JobQuery(), now_ms=0)
+    _ = [page async for page in store.jobs.sample_jobs(JobQuery(), now_ms=0, max_jobs=1)]
     assert await reserve(store, "orders", "shop", 6)
     await finish_job(store, f"finished {name}", b"result")
-    await store.trim_histories()
+    await store.jobs.trim_histories()
     assert await read_job(store, f"finished {name}") == (JobState.SUCCEEDED, b"result")
 
     for origin in ("", "origin"):
         key = IdempotencyKey("orders", name + origin, "d", origin=origin)
-        await store.complete_key(key, "a", b"response", 200, LONG_TTL_SECONDS)
-        assert (await store.acquire_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
+        await store.idempotency.complete_key(key, "a", b"response", 200, LONG_TTL_SECONDS)
+        assert (await store.idempotency.acquire_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
 
     updates = {"job": Cancel(cancelled_by="operator"), name: Accept(due_ms=2**42)}
-    record, _ = (await store.update_jobs("orders", "shop", updates, lost_until_ms=1))["job"]
+    record, _ = (await store.jobs.update_jobs("orders", "shop", updates, lost_until_ms=1))["job"]
     assert (record and record.state) is JobState.CANCELLED
-    assert await store.get_job("orders", "shop", name) is not None
+    assert await store.jobs.get_job("orders", "shop", name) is not None
 
 
 @pytest.mark.parametrize("forgery", FORGERIES)
@@ -64,7 +64,7 @@ async def test_store_works_after_its_shared_keys_are_replaced(stores: RedisStore
 
     store = await stores.connect()
     await check_store(store, "after")
-    await store.unpin_responses("origin")
+    await store.idempotency.unpin_responses("origin")
 
 
 @pytest.mark.parametrize("value", ["x", "nan", "1.5", -(2**63), 2**63 - 1, 10**12])
@@ -79,8 +79,8 @@ async def test_store_works_after_its_counts_are_overwritten(stores: RedisStoreBa
 
 async def test_caller_finds_its_job_after_the_list_of_histories_is_deleted(stores: RedisStoreBackend) -> None:
     job_id = make_nonce("proof", "shop", "orders")
-    await (await stores.connect()).update_jobs("orders", "shop", {job_id: Accept()})
+    await (await stores.connect()).jobs.update_jobs("orders", "shop", {job_id: Accept()})
     async with stores.redis() as client:
         assert await client.delete("meshq:test:{quota}:jobs")
 
-    assert await (await stores.connect()).find_callee("shop", job_id) == "orders"
+    assert await (await stores.connect()).jobs.find_callee("shop", job_id) == "orders"

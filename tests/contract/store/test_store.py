@@ -36,7 +36,7 @@ async def acquire(
     each: bool = False,
 ) -> KeyLookup:
     """Acquire the key, and return the result without its expiry time."""
-    return (await store.acquire_key(IdempotencyKey("orders", scope, digest, each), owner, lease))._replace(
+    return (await store.idempotency.acquire_key(IdempotencyKey("orders", scope, digest, each), owner, lease))._replace(
         expires_at_ms=0
     )
 
@@ -44,7 +44,7 @@ async def acquire(
 async def complete(
     store: Store, owner: str, response: bytes = b"yes", scope: str = "k", window: float = LONG_TTL_SECONDS
 ) -> None:
-    await store.complete_key(IdempotencyKey("orders", scope, "d"), owner, response, 200, window)
+    await store.idempotency.complete_key(IdempotencyKey("orders", scope, "d"), owner, response, 200, window)
 
 
 # --- idempotency keys -------------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ async def test_idempotency_leases_are_scoped_by_service_and_key(stores: StoreBac
     store = await stores.connect()
     assert await acquire(store, "a", "k1") == NEW
     assert await acquire(store, "b", "k2") == NEW
-    assert await store.acquire_key(IdempotencyKey("billing", "k1", "d"), "b", LONG_TTL_SECONDS) == NEW
+    assert await store.idempotency.acquire_key(IdempotencyKey("billing", "k1", "d"), "b", LONG_TTL_SECONDS) == NEW
 
 
 async def test_owner_can_renew_its_lease_on_idempotency_key(stores: StoreBackend) -> None:
@@ -82,7 +82,7 @@ async def test_expired_idempotency_lease_can_be_taken_by_next_owner(stores: Stor
     assert await acquire(store, "b") == NEW
     # Late writes from the previous owner have no effect.
     await complete(store, "a", b"late")
-    await store.release_key(KEY, "a")
+    await store.idempotency.release_key(KEY, "a")
     assert await acquire(store, "c") == RUNNING
     await complete(store, "b", b"in time")
     assert await acquire(store, "c") == done_lookup(b"in time")
@@ -92,7 +92,7 @@ async def test_lease_is_taken_over_once_its_waiters_together_have_seen_no_renewa
     store = await stores.connect()
 
     async def poll(waiter: str) -> KeyLookup:
-        return await store.acquire_key(KEY, waiter, LONG_TTL_SECONDS, stale_seconds=SHORT_TTL_SECONDS / 2)
+        return await store.idempotency.acquire_key(KEY, waiter, LONG_TTL_SECONDS, stale_seconds=SHORT_TTL_SECONDS / 2)
 
     assert await acquire(store, "a") == NEW
     await stores.advance(SHORT_TTL_SECONDS)
@@ -110,11 +110,11 @@ async def test_lease_is_taken_over_once_its_waiters_together_have_seen_no_renewa
 async def test_lease_is_not_taken_over_after_a_gap_in_polling_such_as_a_redis_outage(stores: StoreBackend) -> None:
     store, stale_seconds = await stores.connect(), 2.0
     assert await acquire(store, "a") == NEW
-    await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)
+    await store.idempotency.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)
 
     await stores.advance(stale_seconds + 0.1)
 
-    assert (await store.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)).state is KeyState.RUNNING
+    assert (await store.idempotency.acquire_key(KEY, "b", LONG_TTL_SECONDS, stale_seconds)).state is KeyState.RUNNING
 
 
 async def test_response_is_stored_even_if_the_idempotency_key_is_not_acquired(stores: StoreBackend) -> None:
@@ -128,11 +128,11 @@ async def test_propagated_idempotency_key_is_tracked_separately_for_each_request
     assert await acquire(store, "a") == NEW
     assert await acquire(store, "b", digest="e", each=True) == NEW
     assert await acquire(store, "c", digest="f", each=True) == NEW
-    await store.complete_key(
+    await store.idempotency.complete_key(
         IdempotencyKey("orders", "k", "e", is_scoped_by_digest=True), "b", b"e", 200, LONG_TTL_SECONDS
     )
     await complete(store, "a", b"d")
-    await store.release_key(IdempotencyKey("orders", "k", "f", is_scoped_by_digest=True), "c")
+    await store.idempotency.release_key(IdempotencyKey("orders", "k", "f", is_scoped_by_digest=True), "c")
     # The result is the same whether or not the lookup is per-digest.
     for each in (False, True):
         assert await acquire(store, "c", each=each) == done_lookup(b"d")
@@ -145,29 +145,29 @@ async def test_first_stored_response_is_not_overwritten(stores: StoreBackend) ->
     await acquire(store, "a")
     await complete(store, "a", b"first")
     await complete(store, "a", b"second")
-    await store.release_key(KEY, "a")
+    await store.idempotency.release_key(KEY, "a")
     assert await acquire(store, "a") == done_lookup(b"first")
 
 
 async def test_released_idempotency_key_can_be_acquired_by_next_owner(stores: StoreBackend) -> None:
     store = await stores.connect()
     await acquire(store, "a")
-    await store.release_key(KEY, "b")
+    await store.idempotency.release_key(KEY, "b")
     assert await acquire(store, "b") == RUNNING
-    await store.release_key(KEY, "a")
+    await store.idempotency.release_key(KEY, "a")
     assert await acquire(store, "b", digest="another") == NEW
 
 
 async def test_retry_state_is_passed_to_next_attempt_of_same_request(stores: StoreBackend) -> None:
     store = await stores.connect()
     await acquire(store, "a")
-    await store.release_key(KEY, "b", "nothing: the key is another's")
-    await store.release_key(KEY, "a", "why")
+    await store.idempotency.release_key(KEY, "b", "nothing: the key is another's")
+    await store.idempotency.release_key(KEY, "a", "why")
     assert await acquire(store, "b", digest="another") == NEW
-    await store.release_key(IdempotencyKey("orders", "k", "another"), "b")
+    await store.idempotency.release_key(IdempotencyKey("orders", "k", "another"), "b")
     for owner in ("b", "c"):  # b's attempt is lost without storing a retry state
         assert await acquire(store, owner) == NEW._replace(retry_state="why")
-        await store.release_key(KEY, owner)
+        await store.idempotency.release_key(KEY, owner)
 
 
 async def test_running_or_completed_idempotency_key_cannot_be_reused_with_different_body(stores: StoreBackend) -> None:
@@ -192,7 +192,7 @@ async def test_idempotency_key_can_be_reused_after_its_ttl(stores: StoreBackend)
 async def test_only_status_is_stored_for_empty_or_oversized_response(stores: StoreBackend, size: int) -> None:
     store = await stores.connect()
     await acquire(store, "a")
-    await store.complete_key(KEY, "a", bytes(size), 201, LONG_TTL_SECONDS)
+    await store.idempotency.complete_key(KEY, "a", bytes(size), 201, LONG_TTL_SECONDS)
     assert await acquire(store, "b") == not_stored_lookup(201)
     assert await acquire(store, "b", digest="e") == REUSED
 
@@ -222,12 +222,12 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
 async def store_responses(store: Store, service: str, count: int, size: int, origin: str = "") -> list[IdempotencyKey]:
     keys = [IdempotencyKey(service, f"{origin}{number}", "d", origin=origin) for number in range(count)]
     for number, key in enumerate(keys):  # responses of the same millisecond need different TTLs to have an order
-        await store.complete_key(key, "a", bytes(size), 200, LONG_TTL_SECONDS + number)
+        await store.idempotency.complete_key(key, "a", bytes(size), 200, LONG_TTL_SECONDS + number)
     return keys
 
 
 async def have_responses(store: Store, keys: list[IdempotencyKey]) -> list[bool]:
-    lookups = [await store.acquire_key(key, "b", LONG_TTL_SECONDS) for key in keys]
+    lookups = [await store.idempotency.acquire_key(key, "b", LONG_TTL_SECONDS) for key in keys]
     assert all(each.response or each == not_stored_lookup(200) for each in lookups), "every key stays handled"
     return [bool(each.response) for each in lookups]
 
@@ -253,10 +253,10 @@ async def test_response_is_evicted_only_once_its_origin_has_succeeded(
     stores.retention = RetentionLimits(max_bytes=10_000)
     store = await stores.connect()
     if succeeds == "before":
-        await store.unpin_responses("origin")
+        await store.idempotency.unpin_responses("origin")
     keys = await store_responses(store, "orders", count=1, size=6000, origin="origin")
     if succeeds == "after":
-        await store.unpin_responses("origin")
+        await store.idempotency.unpin_responses("origin")
     assert await have_responses(store, keys) == [True]
 
     assert await reserve(store, "orders", "shop", 6000) is not is_kept
@@ -307,11 +307,13 @@ async def test_exactly_one_of_many_concurrent_owners_acquires_the_key(stores: St
 async def test_concurrent_operations_on_one_key_run_in_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     await acquire(store, "a", "first")
-    await store.release_key(IdempotencyKey("orders", "first", "d"), "a")  # ensures that the functions are loaded
+    await store.idempotency.release_key(
+        IdempotencyKey("orders", "first", "d"), "a"
+    )  # ensures that the functions are loaded
     observed = await asyncio.gather(
-        store.release_key(IdempotencyKey("orders", "another", "d"), "a"),
+        store.idempotency.release_key(IdempotencyKey("orders", "another", "d"), "a"),
         acquire(store, "a"),
-        store.release_key(KEY, "a"),
+        store.idempotency.release_key(KEY, "a"),
         acquire(store, "b"),
     )
     assert observed == [None, NEW, None, NEW]
@@ -322,52 +324,55 @@ async def test_concurrent_operations_on_one_key_run_in_order(stores: StoreBacken
 
 async def test_lease_passes_to_another_owner_only_after_expiry(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
-    assert await a.acquire_lease("copy", "a", SHORT_TTL_SECONDS) is True
-    assert await a.acquire_lease("copy", "a", LONG_TTL_SECONDS) is True
-    assert await b.acquire_lease("other", "b", LONG_TTL_SECONDS) is True
+    assert await a.leases.acquire_lease("copy", "a", SHORT_TTL_SECONDS) is True
+    assert await a.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS) is True
+    assert await b.leases.acquire_lease("other", "b", LONG_TTL_SECONDS) is True
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await b.acquire_lease("copy", "b", LONG_TTL_SECONDS) is False
-    assert await a.acquire_lease("copy", "a", SHORT_TTL_SECONDS) is True
+    assert await b.leases.acquire_lease("copy", "b", LONG_TTL_SECONDS) is False
+    assert await a.leases.acquire_lease("copy", "a", SHORT_TTL_SECONDS) is True
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await b.acquire_lease("copy", "b", LONG_TTL_SECONDS) is True
-    assert await a.acquire_lease("copy", "a", LONG_TTL_SECONDS) is False
+    assert await b.leases.acquire_lease("copy", "b", LONG_TTL_SECONDS) is True
+    assert await a.leases.acquire_lease("copy", "a", LONG_TTL_SECONDS) is False
 
 
 async def test_exactly_one_of_many_owners_acquires_lease(stores: StoreBackend) -> None:
     store = await stores.connect()
-    assert sum(await asyncio.gather(*(store.acquire_lease("copy", f"o{n}", LONG_TTL_SECONDS) for n in range(50)))) == 1
+    assert (
+        sum(await asyncio.gather(*(store.leases.acquire_lease("copy", f"o{n}", LONG_TTL_SECONDS) for n in range(50))))
+        == 1
+    )
 
 
 async def test_value_is_replaced_or_deleted_only_if_it_has_the_expected_content(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await store.put_value("attempts", b"a", ttl_seconds=60)
+    await store.named_values.put_value("attempts", b"a", ttl_seconds=60)
     steps = [(b"x", b"", b"a"), (b"", b"b", b"a"), (b"a", b"b", b"b"), (b"b", b"", None), (b"b", b"c", None)]
     for expected, content, result in (*steps, (b"", b"d", b"d")):
-        await store.replace_value("attempts", expected, content, ttl_seconds=60)
-        assert await store.get_value("attempts") == result
+        await store.named_values.replace_value("attempts", expected, content, ttl_seconds=60)
+        assert await store.named_values.get_value("attempts") == result
 
 
 @pytest.mark.on_disk
 async def test_value_is_shared_until_it_is_emptied(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
-    await a.put_value("attempts", b"\x00\xff", ttl_seconds=60)
-    assert await b.get_value("attempts") == b"\x00\xff"
-    await a.put_value("attempts", b"", ttl_seconds=60)
-    assert await b.get_value("attempts") is None
+    await a.named_values.put_value("attempts", b"\x00\xff", ttl_seconds=60)
+    assert await b.named_values.get_value("attempts") == b"\x00\xff"
+    await a.named_values.put_value("attempts", b"", ttl_seconds=60)
+    assert await b.named_values.get_value("attempts") is None
 
 
 @pytest.mark.on_disk
 async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
-    assert await a.get_offset("copy") is None
+    assert await a.named_values.get_offset("copy") is None
     for offset in (0, 2**62, -5, 7):
-        await a.put_offset("copy", offset)
-        assert await b.get_offset("copy") == offset
-    assert await b.get_offset("other") is None
-    await a.put_offset("copy", 8, SHORT_TTL_SECONDS)
-    assert await b.get_offset("copy") == 8
+        await a.named_values.put_offset("copy", offset)
+        assert await b.named_values.get_offset("copy") == offset
+    assert await b.named_values.get_offset("other") is None
+    await a.named_values.put_offset("copy", 8, SHORT_TTL_SECONDS)
+    assert await b.named_values.get_offset("copy") == 8
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await b.get_offset("copy") is None
+    assert await b.named_values.get_offset("copy") is None
 
 
 # --- against a model ----------------------------------------------------------------------------------------------------------
@@ -378,14 +383,18 @@ async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBac
 
 async def test_rate_limit_usage_is_shared_between_clients_and_decays_over_time(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
-    assert await a.add_usage("gateway", {}) == {}
-    assert await a.add_usage("gateway", {"ann": LONG_TTL_SECONDS, "bob": 0.0004}) == {
+    assert await a.limits.add_usage("gateway", {}) == {}
+    assert await a.limits.add_usage("gateway", {"ann": LONG_TTL_SECONDS, "bob": 0.0004}) == {
         "ann": LONG_TTL_SECONDS,
         "bob": pytest.approx(0.0004, abs=0.002),
     }
-    both = (await b.add_usage("gateway", {"ann": LONG_TTL_SECONDS}))["ann"]
+    both = (await b.limits.add_usage("gateway", {"ann": LONG_TTL_SECONDS}))["ann"]
     assert LONG_TTL_SECONDS < both <= 2 * LONG_TTL_SECONDS
-    assert await b.add_usage("shop", {"ann": SHORT_TTL_SECONDS}) == {"ann": pytest.approx(SHORT_TTL_SECONDS, abs=0.002)}
+    assert await b.limits.add_usage("shop", {"ann": SHORT_TTL_SECONDS}) == {
+        "ann": pytest.approx(SHORT_TTL_SECONDS, abs=0.002)
+    }
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await a.add_usage("shop", {"ann": SHORT_TTL_SECONDS}) == {"ann": pytest.approx(SHORT_TTL_SECONDS, abs=0.002)}
-    assert (await a.add_usage("gateway", {"ann": SHORT_TTL_SECONDS}))["ann"] < both
+    assert await a.limits.add_usage("shop", {"ann": SHORT_TTL_SECONDS}) == {
+        "ann": pytest.approx(SHORT_TTL_SECONDS, abs=0.002)
+    }
+    assert (await a.limits.add_usage("gateway", {"ann": SHORT_TTL_SECONDS}))["ann"] < both

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshq.core.registry.route_policy import Owner, Policy
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import SystemClock
 from tests.e2e.cli.test_dashboard import NARROW_VIEWPORT, page, read_row, tab_to  # noqa: F401

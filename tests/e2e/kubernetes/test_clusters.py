@@ -16,7 +16,7 @@ from meshq.cli.main import app
 from meshq.core.registry.instances import Snapshot
 from meshq.kube.controller import cleanup, name_lease, provisioner
 from meshq.kube.controller.app import Controller
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from tests.support.event_loops import in_thread
 from tests.support.fakes.kube_cluster import FakeCluster

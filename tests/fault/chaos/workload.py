@@ -24,8 +24,8 @@ from meshq.core.jobs.record import JobState
 from meshq.core.jobs.results import decode_result
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, Subset
-from meshq.registry.redis.store.job_layout import decode_job_record
-from meshq.registry.redis.store.job_prelude import RESULT_SUFFIX
+from meshq.redis.store_prelude import RESULT_SUFFIX
+from meshq.store.jobs.layout import decode_job_record
 from tests.fault.chaos.history import FINAL_STATES, Attempt, Cancellation, Request, Sender, Signal
 from tests.fault.support.deployment import Deployment, wait_seconds
 from tests.support.processes.pods import SidecarProcess, http_request

@@ -274,7 +274,7 @@ class CrashRunner:
         if all(message.operation != EVENT for message in self._scenario.messages):
             history.results = {call_id: await self._pods[SENDER].result(call_id) for call_id in history.accepted}
         await self._collect_dead_letters()
-        jobs = (await self._harness.store.list_jobs(JobQuery(), self._harness.now_ms)).jobs
+        jobs = (await self._harness.store.jobs.list_jobs(JobQuery(), self._harness.now_ms)).jobs
         assert [job for job in jobs if not job.record.is_finished] == [], "its message is gone"
         return history
 

@@ -12,10 +12,10 @@ from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
 from meshq.interfaces import KeyState, RegistryPermissionError, RegistryUnavailableError, StoreUnavailableError
-from meshq.registry.redis.client.remote import RemoteRedis
-from meshq.registry.redis.client.sentinel import REPORT_TTL_SECONDS
+from meshq.redis.remote import RemoteRedis
+from meshq.redis.sentinel import REPORT_TTL_SECONDS
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
+from meshq.store.client import RedisStore
 from tests.fault.support.proxy import proxies
 from tests.support.servers.processes import LOOPBACK, wait_for
 from tests.support.servers.redis import RedisDatabases
@@ -197,16 +197,20 @@ async def test_store_keeps_idempotency_leases_across_sentinel_failover(fault_sen
     try:
         await store.open()
         assert (
-            await retry_until_available(lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "me", 600))
+            await retry_until_available(
+                lambda: store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "me", 600)
+            )
         ).state is KeyState.NEW
         fault_sentinel.wait_replicated()
         old = fault_sentinel.master
         old.kill()
         with pytest.raises(StoreUnavailableError):
-            await store.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600)
+            await store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600)
         await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
         assert (
-            await retry_until_available(lambda: store.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600))
+            await retry_until_available(
+                lambda: store.idempotency.acquire_key(IdempotencyKey("orders", "k", "d"), "you", 600)
+            )
         ).state is KeyState.RUNNING
     finally:
         await store.close()
@@ -253,30 +257,30 @@ async def test_write_and_its_retry_are_accepted_only_once_a_replica_has_them(
     first_replica, second_replica = replicated_redis.replicas
     async with open_store(replicated_redis.url) as store, registries(replicated_redis.url, 1) as (registry,):
         first_replica.process.pause()
-        assert await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+        assert await retry_until_available(lambda: store.leases.acquire_lease("before", "me", 600))
 
         second_replica.process.pause()
         with pytest.raises(StoreUnavailableError, match="only while one of its replicas is connected"):
-            await store.acquire_lease("during", "me", 600)
+            await store.leases.acquire_lease("during", "me", 600)
         with pytest.raises(RegistryUnavailableError):  # a read could return that write
             await registry.reports.get_callers("orders")
 
         first_replica.process.resume()
-        assert not await retry_until_available(lambda: store.acquire_lease("during", "you", 600))
+        assert not await retry_until_available(lambda: store.leases.acquire_lease("during", "you", 600))
 
 
 @pytest.mark.long
 async def test_clients_leave_a_replaced_primary_that_still_accepts_writes(replicated_redis: SentinelDeployment) -> None:
     old_primary = replicated_redis.master
     async with open_store(replicated_redis.url) as store:
-        assert await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+        assert await retry_until_available(lambda: store.leases.acquire_lease("before", "me", 600))
         with old_primary.client() as client:  # it cannot be demoted
             client.execute_command("ACL", "SETUSER", "default", "-slaveof", "-replicaof")
         replicated_redis.request_failover()
         await asyncio.to_thread(replicated_redis.wait_failed_over, old_primary)
         await asyncio.to_thread(wait_for, lambda: count_replicas(old_primary) == 0, 60, "the replicas to leave")
 
-        assert await retry_until_available(lambda: store.acquire_lease("after", "me", 600))
+        assert await retry_until_available(lambda: store.leases.acquire_lease("after", "me", 600))
 
     with replicated_redis.master.client() as client:
         assert client.keys("*after*")
@@ -290,7 +294,7 @@ async def test_primary_that_resumes_during_its_failover_confirms_no_write() -> N
         replicas = deployment.replicas
         accepted = []
         async with open_store(deployment.url) as store:
-            await retry_until_available(lambda: store.acquire_lease("before", "me", 600))
+            await retry_until_available(lambda: store.leases.acquire_lease("before", "me", 600))
             old_primary.process.pause()
             await asyncio.to_thread(
                 wait_for, lambda: any(map(deployment.is_master, replicas)), 60, "a promotion", poll=0.01
@@ -298,13 +302,13 @@ async def test_primary_that_resumes_during_its_failover_confirms_no_write() -> N
             old_primary.process.resume()
             for number in range(20):
                 name = f"lease-{number}"
-                await retry_until_available(partial(store.acquire_lease, name, "me", 600))
+                await retry_until_available(partial(store.leases.acquire_lease, name, "me", 600))
                 accepted.append(name)
         await asyncio.to_thread(deployment.wait_failed_over, old_primary)
 
         async with open_store(deployment.url) as store:
             for name in accepted:
-                assert not await retry_until_available(partial(store.acquire_lease, name, "you", 600))
+                assert not await retry_until_available(partial(store.leases.acquire_lease, name, "you", 600))
 
 
 def count_replicas(server: RedisNode) -> int:

@@ -28,13 +28,13 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.names import qualify
 from meshq.core.protocol.declarations import Binding
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.client.remote import RemoteRedis
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.redis.remote import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.runtime.tls import SYSTEM_TLS_FILES
 from meshq.scaling.sampling.sampler import Sampler
+from meshq.store.client import RedisStore
 from meshq_sidecar.capture import rules
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult

@@ -9,11 +9,12 @@ from copy import copy
 from typing import TYPE_CHECKING, Any, Literal
 
 from meshq.interfaces import Clock, RegistryUnavailableError, StoreUnavailableError
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.connection import RedisCommand
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.broadcasts import RedisBroadcasts
-from meshq.registry.redis.client.connection import RedisCommand
 from meshq.registry.redis.reports import RedisReports
 from meshq.registry.redis.subscriptions import RedisSubscriptions
+from meshq.store.client import RedisStore
 
 if TYPE_CHECKING:
     from tests.support.harness.faults import FaultInjector
@@ -170,7 +171,8 @@ class ClientProxy:
 
     def __getattr__(self, method: str) -> Any:
         operation = getattr(self._client, method)
-        if isinstance(operation, RedisSubscriptions | RedisReports | RedisBroadcasts):
+        is_store_part = isinstance(self._client, RedisStore) and not callable(operation)
+        if is_store_part or isinstance(operation, RedisSubscriptions | RedisReports | RedisBroadcasts):
             return self._wrap(operation)
         if method in ("open", "close") or not inspect.iscoroutinefunction(operation):
             return operation

@@ -28,9 +28,9 @@ from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 from meshq.gateway.rules import compile_config
 from meshq.interfaces import StoreUnavailableError
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.store.client import RedisStore
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.runtime.clock import ManualClock
+from meshq.store.client import RedisStore
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.gateway_cluster import RecordingApp

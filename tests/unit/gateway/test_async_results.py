@@ -279,7 +279,7 @@ async def test_status_url_reports_progress_in_each_format_without_the_instance(t
         handler.respond(0, b"done")
         assert (await read_event_with(peer, b"succeeded"))["state"] == "succeeded"
         await with_timeout(peer.reader.readuntil(b"0\r\n\r\n"))
-        (job,) = (await gateway.connect_store().list_jobs(JobQuery(), 0)).jobs
+        (job,) = (await gateway.connect_store().jobs.list_jobs(JobQuery(), 0)).jobs
         assert job.record.labels == ""
 
 

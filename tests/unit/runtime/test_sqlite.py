@@ -15,8 +15,8 @@ from meshq.core.jobs.updates import Report
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.store.client import RedisStore
+from meshq.redis.embedded.server import EmbeddedRedis
+from meshq.store.client import RedisStore
 from tests.support.harness import Harness
 
 FULL = 2
@@ -103,6 +103,6 @@ async def test_embedded_store_syncs_every_commit(harness: Harness, writes: Write
         redis = EmbeddedRedis(harness.clock, tmp_path / "registry.db")
         store = RedisStore(redis, mesh="default")
         for number in range(2):
-            await store.update_jobs("orders", "checkout", {f"{run}-{number}": success})
+            await store.jobs.update_jobs("orders", "checkout", {f"{run}-{number}": success})
             assert_synced(writes)
         await redis.shutdown()

@@ -10,7 +10,7 @@ import sys
 from meshq.runtime.startup import discard_annotations, skip_unused_client_modules
 
 with skip_unused_client_modules():
-    import meshq.broker.rabbitmq.broker, meshq.registry.redis.client.remote
+    import meshq.broker.rabbitmq.broker, meshq.redis.remote
 """
 
 
@@ -35,7 +35,7 @@ assert 'colorsys' in sys.modules
 
 def test_only_the_annotations_of_meshq_and_its_clients_functions_are_discarded() -> None:
     run("""
-from meshq.registry.redis.client.connection import RedisCommand, create_pool
+from meshq.redis.connection import RedisCommand, create_pool
 
 def other(count: int) -> None: ...
 

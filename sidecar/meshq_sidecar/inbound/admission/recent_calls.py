@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, NamedValueStore, StoreUnavailableError
 from meshq.runtime.tasks import BackgroundTasks
 
 RECENT_SECONDS = 600.0
@@ -19,7 +19,7 @@ READ_INTERVAL_SECONDS = 10.0
 class RecentCalls:
     """Whether any instance of `service` has had a call in the last `RECENT_SECONDS`. `on_read` follows each read."""
 
-    def __init__(self, service: str, store: Store, clock: Clock, on_read: Callable[[], None]) -> None:
+    def __init__(self, service: str, store: NamedValueStore, clock: Clock, on_read: Callable[[], None]) -> None:
         self._name = f"attempts:meshq.{service}.calls"  # a prefix that the service's Redis user may write
         self._store = store
         self._clock = clock

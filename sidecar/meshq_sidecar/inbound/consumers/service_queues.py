@@ -20,7 +20,7 @@ from meshq.core.protocol.declarations import (
     service_topology,
     shared_topology,
 )
-from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.interfaces import Broker, LeaseStore, Registry, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.backpressure.queue_depths import NO_QUEUE
 from meshq_sidecar.inbound.consumers.manager import DurableConsumers
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
@@ -128,7 +128,7 @@ class ServiceQueues:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def report_depths(
-        self, registry: Registry, store: Store, instance: str, siblings: Siblings, serving: asyncio.Event
+        self, registry: Registry, store: LeaseStore, instance: str, siblings: Siblings, serving: asyncio.Event
     ) -> None:
         """Report the served topics' queue depths, if callers cannot query them (see `meshq.messaging.backpressure.queue_depths`)."""
         await serving.wait()
@@ -142,7 +142,7 @@ class ServiceQueues:
                 await self._report_depths_once(registry, store, instance)
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
 
-    async def _report_depths_once(self, registry: Registry, store: Store, instance: str) -> None:
+    async def _report_depths_once(self, registry: Registry, store: LeaseStore, instance: str) -> None:
         for topic in self.served_topics:
             with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
                 # One instance reports for all. Its lease expires early enough for another to renew the report.

@@ -119,9 +119,9 @@ class KeyWrite(Struct, frozen=True, kw_only=True):
 
     async def apply(self, store: Store) -> None:
         if self.status is None:
-            await store.release_key(self.key, self.owner, self.retry_state)
+            await store.idempotency.release_key(self.key, self.owner, self.retry_state)
         else:
-            await store.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
+            await store.idempotency.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
 
 
 class LeaseAcquired(NamedTuple):
@@ -265,7 +265,7 @@ class IdempotencyGuard:
         return result
 
     async def _find_job_result(self, token: LeaseToken) -> StoredResponse | None:
-        success = await self._store.get_key_success(token.caller, token.key)
+        success = await self._store.jobs.get_key_success(token.caller, token.key)
         result = await self.job_keys.read_shared_result(token.key, token.caller, success, token.credentials_hash)
         return None if result is None else StoredResponse.from_message(result)
 
@@ -339,13 +339,13 @@ class IdempotencyGuard:
 
     async def _poll_key(self, token: LeaseToken, lease_seconds: float) -> KeyLookup:
         """Try to acquire a key. That of a nested call can also be complete because an earlier attempt has sent a job."""
-        acquiring = self._store.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
+        acquiring = self._store.idempotency.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
         if token.is_durable or not token.key.origin:
             return await acquiring
-        lookup, success = await asyncio.gather(acquiring, self._store.get_key_success(token.caller, token.key))
+        lookup, success = await asyncio.gather(acquiring, self._store.jobs.get_key_success(token.caller, token.key))
         if lookup.state is not KeyState.NEW or success is None or success.expires_ms <= self._clock.mesh_ms():
             return lookup
-        await self._store.release_key(token.key, token.owner)
+        await self._store.idempotency.release_key(token.key, token.owner)
         return KeyLookup(KeyState.NOT_STORED, status=success.status)
 
     def _should_give_up(
@@ -419,7 +419,7 @@ class IdempotencyGuard:
         if token not in self._active_leases:  # settled in the meantime; renewing would acquire the key again
             return True
         try:
-            lookup = await self._store.acquire_key(token.key, token.owner, self._lease_seconds)
+            lookup = await self._store.idempotency.acquire_key(token.key, token.owner, self._lease_seconds)
         except StoreUnavailableError:
             return False
         # Acquiring the key again as the same owner renews the lease. NEW means that this owner holds it.

@@ -27,4 +27,4 @@ async def unpin_responses(context: InboundContext, inner: Serve, message: Messag
 
 async def _try_unpin(store: Store, origin: str) -> None:
     with suppress(StoreUnavailableError):  # the responses then stay pinned until they expire
-        await store.unpin_responses(origin)
+        await store.idempotency.unpin_responses(origin)

@@ -70,7 +70,7 @@ class CallbackBuilder:
         """The outcome is recorded after this result has been sent, and the callback's handler may read the job."""
         poll_count = 0
         with suppress(StoreUnavailableError):
-            while _awaits_outcome(await self._context.store.get_job(callee, self._service, job_id)):
+            while _awaits_outcome(await self._context.store.jobs.get_job(callee, self._service, job_id)):
                 await asyncio.sleep(backoff_seconds(poll_count, FIRST_RECORD_POLL_SECONDS, RETRY_INTERVAL_SECONDS))
                 poll_count += 1
 

@@ -56,7 +56,7 @@ class JobCheckpoints:
         return checkpoint if checkpoint and checkpoint.applies_to(message.request.durable_options) else None
 
     async def _read(self, message: Message) -> JobCheckpoint | None:
-        stored = await self._store.get_job_checkpoint(self._service, message.request.id)
+        stored = await self._store.job_data.get_job_checkpoint(self._service, message.request.id)
         try:
             return None if stored is None else decode_record(stored, JobCheckpoint, max_bytes=MAX_STORED_BYTES)
         except ValueError as error:
@@ -85,7 +85,7 @@ class JobCheckpoints:
             submission=request.durable_options.submission,
             fresh_replay_ms=request.durable_options.fresh_replay_ms,
         )
-        await self._store.put_job_checkpoint(self._service, request.id, encode_record(checkpoint))
+        await self._store.job_data.put_job_checkpoint(self._service, request.id, encode_record(checkpoint))
         return "" if previous is None else previous.json_text
 
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
@@ -97,7 +97,7 @@ class JobCheckpoints:
             is_overtaken = isinstance(attempt.decision, DropRequest) and bool(message.request.waiting_result)
             if (has_ended or is_overtaken) and self._may_have_checkpoint(message):
                 with suppress(StoreUnavailableError):  # it then expires
-                    await self._store.delete_job_checkpoint(self._service, message.request.id)
+                    await self._store.job_data.delete_job_checkpoint(self._service, message.request.id)
             return attempt
         finally:
             self._users.discard(message.handle)

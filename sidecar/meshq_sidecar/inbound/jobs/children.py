@@ -24,7 +24,7 @@ from meshq.core.jobs.record import JobState, derive_child_submission, is_same_ru
 from meshq.core.names import parse_topic
 from meshq.core.protocol.call import JobOptions
 from meshq.core.protocol.message import Lineage, Request
-from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, StoreUnavailableError
 from meshq.messaging.durable.submit import build_receipt
 from meshq.messaging.message import Acceptance, OutboundCall, SendCall
 from meshq_sidecar.inbound.jobs.tracker import ChildKey, TrackedJob
@@ -40,7 +40,7 @@ class AdoptChildren:
     """Middleware for outbound jobs: `inner` sends the job. `get_outcome` returns a job's result."""
 
     service: str
-    store: Store
+    store: JobStore
     clock: Clock
     get_receiver: Callable[[], Receiver]
     get_outcome: Callable[[str], Awaitable[HttpResponse]]

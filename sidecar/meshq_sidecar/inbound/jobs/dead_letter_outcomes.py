@@ -94,7 +94,7 @@ async def _try_finish_job(
     )
     with suppress(StoreUnavailableError):
         # The dead letter may end the job only if its message would have been allowed to run it.
-        replies = await context.store.update_jobs(callee, caller, {request.id: build_check(request)})
+        replies = await context.store.jobs.update_jobs(callee, caller, {request.id: build_check(request)})
         record, decision = replies[request.id]
         if reason := replies[request.id].unreadable_reason:
             context.unreadable_data.add(request.id, reason)
@@ -115,7 +115,7 @@ async def _try_finish_job(
             update = replace(update, result=encode(result))
         if result.callback:
             await context.settlement.publish_reply(build_result_publication(letter.reply_to, result))
-        await context.store.update_jobs(callee, caller, {request.id: update})
+        await context.store.jobs.update_jobs(callee, caller, {request.id: update})
         trace_result(context, topic_name(identity.service, identity.version.major), result)
         return True
     return False

@@ -75,7 +75,7 @@ class JobDuplicates:
     async def _end_claim_if_finished(self, key: IdempotencyKey, message: Message) -> None:
         """A job continues after the timer of an earlier wait has been dropped."""
         job_id = message.request.id
-        record = await self._context.store.get_job(self._service, message.sender.name, job_id)
+        record = await self._context.store.jobs.get_job(self._service, message.sender.name, job_id)
         if record is None or record.is_finished:
             await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + job_id)
 
@@ -102,7 +102,7 @@ class JobDuplicates:
             context.metrics.count("deduplicated")
             # The sender expects the result to last for the whole retention time, like the original's.
             keep = Keep(result_ttl_ms=get_result_ttl_ms(context, request))
-            await context.store.update_jobs(self._service, caller, {request.id: keep})
+            await context.store.jobs.update_jobs(self._service, caller, {request.id: keep})
             if result is not None:
                 attempt = self._complete_with(message, result)
             elif isinstance(response, Problem):
@@ -117,7 +117,7 @@ class JobDuplicates:
         context.metrics.count("deduplicated")
         if isinstance(response, HttpResponse):
             return attempt
-        success = await context.store.get_key_success(caller, key)
+        success = await context.store.jobs.get_key_success(caller, key)
         credentials_hash = hash_credentials(request.headers)
         if success is not None and success.job_id == request.id:
             return _succeed_without_result(attempt, success)

@@ -78,7 +78,7 @@ class ResultPlacer:
         service = context.identity.service
         while True:
             try:
-                return await context.store.reserve_result(service, caller, size, ttl_ms, result_class)
+                return await context.store.result_quota.reserve_result(service, caller, size, ttl_ms, result_class)
             except StoreUnavailableError as error:
                 context.outages.on_failure(error)
             await asyncio.sleep(WRITE_RETRY_SECONDS)

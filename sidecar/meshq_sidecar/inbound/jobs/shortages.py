@@ -126,13 +126,17 @@ class Shortages:
 
     async def _measure(self, message: Message, size: int) -> int:
         context = self._context
-        return await context.store.measure_room(context.identity.service, message.sender.name, classify_result(size))
+        return await context.store.result_quota.measure_room(
+            context.identity.service, message.sender.name, classify_result(size)
+        )
 
     async def join_line(self, message: Message, ttl_seconds: float = PLACE_TTL_SECONDS) -> LinePlace:
         context = self._context
         created = format_cursor_time(message.request.durable_options.accepted_ms)
         cursor = f"{created}{get_line_ticket(message):012x}{message.request.id}"
-        return await context.store.join_room_line(context.identity.service, message.sender.name, cursor, ttl_seconds)
+        return await context.store.result_quota.join_room_line(
+            context.identity.service, message.sender.name, cursor, ttl_seconds
+        )
 
     async def leave_line(self, message: Message) -> None:
         with suppress(StoreUnavailableError):  # the place then expires

@@ -53,7 +53,7 @@ class Suspension:
         self._service = context.identity.service
 
     def _use(self, request: Request, command: ValuesCommand) -> Awaitable[ValuesReply]:
-        return self._context.store.use_job_values(self._service, request.id, command)
+        return self._context.store.job_data.use_job_values(self._service, request.id, command)
 
     def drop_stale(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Drop a message that a later one has replaced, such as a woken job's timer. Raises `StoreUnavailableError`."""
@@ -67,7 +67,7 @@ class Suspension:
             return Attempt(request, DropRequest())
         if status is ValuesStatus.MISSING and request.durable_options.waits:  # Redis has lost the job's labels too
             acceptance = replace(build_acceptance(request, message.source.topic), due_ms=0, replays=request.replays)
-            await self._context.store.update_jobs(self._service, message.sender.name, {request.id: acceptance})
+            await self._context.store.jobs.update_jobs(self._service, message.sender.name, {request.id: acceptance})
         return await inner(message)
 
     async def suspend(self, inner: Serve, message: Message) -> Attempt:

@@ -190,7 +190,7 @@ class JobTracker:
     def __init__(self, context: InboundContext, placer: ResultPlacer) -> None:
         self._context = context
         self._placer = placer
-        self._writer = JobWriter(context.store)
+        self._writer = JobWriter(context.store.jobs)
         self._clock = context.clock
         self._outages = context.outages
         identity = context.identity
@@ -549,13 +549,13 @@ class JobTracker:
         reply = await self._check(job.message, job.message.request)
         if reply.decision is StartDecision.CANCELLED:
             jobs = [JobRef(id=child.job_id, service=child.service, caller=self._service) for child in children]
-            await cancel_jobs(self._context.store, jobs, CANCELLED_BY_CALLER)
+            await cancel_jobs(self._context.store.jobs, jobs, CANCELLED_BY_CALLER)
 
     async def _cancel_children(self, job: TrackedJob) -> None:
         job_id = job.message.request.id
         children: list[tuple[str, str]] = sorted(job.children or ())
         try:
-            await cancel_children(self._context.store, self._service, job_id, children, self._clock.mesh_ms())
+            await cancel_children(self._context.store.jobs, self._service, job_id, children, self._clock.mesh_ms())
         except StoreUnavailableError as error:
             logger.error("failed to cancel the children of job %s: %s; use `meshq jobs cancel`", job_id, error)
 

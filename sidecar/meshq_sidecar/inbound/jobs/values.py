@@ -45,7 +45,7 @@ class JobValues:
     async def _record_data_loss(self) -> None:
         while True:
             try:
-                await self._store.mark_data_loss(self._service)
+                await self._store.job_data.mark_data_loss(self._service)
             except StoreUnavailableError:
                 await asyncio.sleep(WRITE_RETRY_SECONDS)
             else:
@@ -55,7 +55,7 @@ class JobValues:
     async def may_lack_jobs(self) -> bool:
         """Return whether a job without a record may still be waiting. After an outage, a loss may be unnoticed so far."""
         is_unsure = self._unrecorded_losses > 0 or self._context.outages.is_ongoing
-        return is_unsure or await self._store.has_lost_data(self._service) or await self._has_recent_gap()
+        return is_unsure or await self._store.job_data.has_lost_data(self._service) or await self._has_recent_gap()
 
     async def _has_recent_gap(self) -> bool:
         """A waiting job whose record has no room extends its history's gap each time that it looks for its values."""
@@ -67,7 +67,7 @@ class JobValues:
             since_ms=since_ms,
             before=format_cursor_time(since_ms),
         )
-        return (await self._store.list_jobs(no_jobs, now_ms)).gaps.missed_ms > 0
+        return (await self._store.jobs.list_jobs(no_jobs, now_ms)).gaps.missed_ms > 0
 
     def find_running(self, job_id: str) -> TrackedJob | None:
         """Return a job whose app is running in this instance, and which is not being cancelled."""
@@ -76,15 +76,17 @@ class JobValues:
         return job if job is not None and is_at_app and not job.cancelled_by else None
 
     async def find(self, job_id: str) -> ListedJob | None:
-        return await self._store.find_received_job(self._service, job_id)
+        return await self._store.jobs.find_received_job(self._service, job_id)
 
     async def find_unique(self, unique_key: str) -> list[ListedJob]:
-        return await self._store.find_unique_jobs(self._service, unique_key)
+        return await self._store.jobs.find_unique_jobs(self._service, unique_key)
 
     async def load(self, job: TrackedJob | ListedJob) -> ValuesReply:
         if isinstance(job, ListedJob):
-            return await self._store.use_job_values(self._service, job.id, Load(min_opened_ms=job.record.opened_ms))
-        reply = await self._store.use_job_values(
+            return await self._store.job_data.use_job_values(
+                self._service, job.id, Load(min_opened_ms=job.record.opened_ms)
+            )
+        reply = await self._store.job_data.use_job_values(
             self._service, job.message.request.id, Load(resumption=get_resumption(job))
         )
         job.has_used_values = True
@@ -94,7 +96,7 @@ class JobValues:
         """Write a value of a job that is running here. A new one is progress, as a new checkpoint is."""
         resumption = None if job.has_used_values else get_resumption(job)
         put = Put(name=name, text=text, placeholder=make_placeholder(text), resumption=resumption)
-        reply = await self._store.use_job_values(self._service, job.message.request.id, put)
+        reply = await self._store.job_data.use_job_values(self._service, job.message.request.id, put)
         job.has_used_values = True
         if reply.status is ValuesStatus.CREATED:
             self._jobs.on_value_saved(job)
@@ -103,24 +105,24 @@ class JobValues:
     async def signal(self, job: ListedJob, name: str, text: str) -> ValuesStatus:
         """Write a value of any other job, and wake it if it waits for that. Raises `ProblemError` without a confirm."""
         put = Put(name=name, text=text, placeholder=make_placeholder(text), opened_ms=job.record.opened_ms)
-        reply = await self._store.use_job_values(self._service, job.id, put)
+        reply = await self._store.job_data.use_job_values(self._service, job.id, put)
         if reply.copy:
-            await publish_copy(self._store, self._publish, self._service, job.caller, reply)
+            await publish_copy(self._store.jobs, self._publish, self._service, job.caller, reply)
         elif reply.status is ValuesStatus.CREATED and await self._retract_if_late(job, name):
             return ValuesStatus.STALE
         return reply.status
 
     async def _retract_if_late(self, job: ListedJob, name: str) -> bool:
         """The job can end between the read of its record and the write. One with a copy has not."""
-        record = await self._store.get_job(self._service, job.caller, job.id)
+        record = await self._store.jobs.get_job(self._service, job.caller, job.id)
         if record is None or not record.is_finished:
             return False
-        reply = await self._store.use_job_values(self._service, job.id, Retract(name=name))
+        reply = await self._store.job_data.use_job_values(self._service, job.id, Retract(name=name))
         return reply.status is ValuesStatus.STALE
 
     async def wake(self, job: ListedJob) -> bool:
         """See `wake_job`."""
-        return await wake_job(self._store, self._publish, job)
+        return await wake_job(self._store.jobs, self._store.job_data, self._publish, job)
 
     async def _publish(self, copy: Publication) -> None:
         outcomes = await self._context.publisher.publish(copy, _WAKE_RETRIES)

@@ -132,7 +132,7 @@ class WaitingHandlers:
         instances = () if service is None else service.get_instances(job.major)
         if any(sibling.state is InstanceState.READY and sibling.id != identity.instance for sibling in instances):
             return False
-        record = await self._context.store.get_job(job.service, identity.service, job.id)
+        record = await self._context.store.jobs.get_job(job.service, identity.service, job.id)
         return record is None or not (record.is_finished or record.lease_until_ms > self._context.clock.mesh_ms())
 
 
@@ -215,7 +215,7 @@ class WaitingHandler:
         now = context.clock.monotonic()
         has_waited = now - context.admission.parked.get(self._slot, now) >= BORROW_SECONDS
         if has_waited and self._limiter.lends_only_to_deeper_jobs(self._handle):
-            record = await context.store.get_job(job.service, context.identity.service, job.id)
+            record = await context.store.jobs.get_job(job.service, context.identity.service, job.id)
             if record is not None and record.is_limited:
                 self._limiter.lend_to_all_if_needed(self._handle, record)
 
@@ -282,8 +282,8 @@ class WaitingHandler:
         while True:
             children = self._list_kept_jobs()
             with suppress(StoreUnavailableError):
-                blocked = self._describe_block(children, await update_jobs(context.store, children, keep))
-                must_fail = blocked and await context.store.report_blocked_parent(
+                blocked = self._describe_block(children, await update_jobs(context.store.jobs, children, keep))
+                must_fail = blocked and await context.store.result_quota.report_blocked_parent(
                     blocked, 2 * BLOCKED_INTERVAL_SECONDS, MIN_DEADLOCK_SECONDS
                 )
                 if must_fail is not None:
@@ -330,7 +330,7 @@ class WaitingHandler:
 async def _keep_for_retry(store: Store, jobs: list[JobRef]) -> None:
     """Guarantee small results for as long as their keys. Large ones would take the quota from other jobs for that long."""
     with suppress(StoreUnavailableError):
-        await update_jobs(store, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
+        await update_jobs(store.jobs, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
 
 
 def handler_requeued_response() -> HttpResponse:

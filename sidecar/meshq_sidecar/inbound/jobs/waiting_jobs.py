@@ -35,7 +35,7 @@ class WaitingJobMonitor:
         self._context = context
         self._store = context.store
         self._service = context.identity.service
-        self._cancelled_parents = CancelledParents(context.store, context.clock, self._service)
+        self._cancelled_parents = CancelledParents(context.store.jobs, context.clock, self._service)
 
     async def run(self, registry: Registry, serving: asyncio.Event) -> None:
         await serving.wait()
@@ -60,11 +60,11 @@ class WaitingJobMonitor:
         context = self._context
         scope = get_limited_scope(self._service)
         # One instance reports for all. Its lease expires early enough for another to renew the report.
-        if not await self._store.acquire_lease(
+        if not await self._store.leases.acquire_lease(
             f"depths:meshq.{scope}", context.identity.instance, REPORT_TTL_SECONDS / 2
         ):
             return
-        counts = await self._store.count_waiting_jobs(JobQuery(service=self._service), context.clock.mesh_ms())
+        counts = await self._store.jobs.count_waiting_jobs(JobQuery(service=self._service), context.clock.mesh_ms())
         totals = sum_by_topic(counts, lambda _, caller: self._is_allowed(caller))
         depths = {topology.work_queue(topic): count for topic, count in totals.limited.items()}
         await registry.reports.put_queue_depths(scope, depths, REPORT_TTL_SECONDS)

@@ -61,7 +61,7 @@ async def _drop_without_record(context: InboundContext, message: Message) -> Att
     request = message.request
     with suppress(StoreDataError):  # the job has finished, so its record stays
         await cancel_job(
-            context.store,
+            context.store.jobs,
             context.identity.service,
             message.sender.name,
             request.id,

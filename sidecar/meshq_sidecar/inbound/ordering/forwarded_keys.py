@@ -70,7 +70,7 @@ async def record(context: InboundContext, message: Message, filter_id: str) -> N
     # From here on, a handover waits for the message. Otherwise this write could overtake those of the next consumer.
     message.handle.activate()
     content = _ForwardingRecord(_get_token(message.request), filter_id).encode()
-    await context.store.put_value(_get_own_name(message), content, RETENTION_SECONDS)
+    await context.store.named_values.put_value(_get_own_name(message), content, RETENTION_SECONDS)
 
 
 async def release(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -114,7 +114,7 @@ async def _check_queue(context: InboundContext, message: Message, pending: _Forw
 
 
 async def _load(context: InboundContext, message: Message) -> _ForwardingRecord | None:
-    stored = await context.store.get_value(_get_own_name(message))
+    stored = await context.store.named_values.get_value(_get_own_name(message))
     if stored is None:
         return None
     if match := re.fullmatch(rb"([0-9a-f]{1,32}) ([0-9a-f]{8})( .*)?", stored):
@@ -131,7 +131,9 @@ async def _delete(context: InboundContext, message: Message, pending: _Forwardin
 async def _replace(context: InboundContext, message: Message, pending: _ForwardingRecord, content: bytes) -> None:
     """Change whichever of the key's two records is `pending`."""
     for is_rerouted in (False, True):
-        await context.store.replace_value(_get_name(message, is_rerouted), pending.encode(), content, RETENTION_SECONDS)
+        await context.store.named_values.replace_value(
+            _get_name(message, is_rerouted), pending.encode(), content, RETENTION_SECONDS
+        )
 
 
 def _get_token(event: Request) -> str:

@@ -238,7 +238,7 @@ class OrderedRetries:
 
     async def _load(self, message: Message) -> _RetryRecord | None:
         name = _get_name(message)
-        stored = await self._context.store.get_value(name)
+        stored = await self._context.store.named_values.get_value(name)
         if stored is None:
             return self._local_records.get(name)
         try:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import NamedValueStore, StoreUnavailableError
 from meshq.runtime.flush_loop import FLUSH_RETRY_SECONDS, FlushLoop
 from meshq.runtime.tasks import BackgroundTasks
 
@@ -18,7 +18,7 @@ MAX_UNWRITTEN_RETRY_RECORDS = 1000
 
 
 class RetryRecordWrite(Struct, frozen=True, kw_only=True):
-    """The arguments of `Store.put_value`. Empty content deletes the record."""
+    """The arguments of `NamedValueStore.put_value`. Empty content deletes the record."""
 
     name: str
     content: bytes
@@ -28,7 +28,7 @@ class RetryRecordWrite(Struct, frozen=True, kw_only=True):
 class RetryRecordWriter:
     """Keeps each message's latest retry record in memory until the store has it."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: NamedValueStore) -> None:
         self._store = store
         self._unwritten: dict[str, RetryRecordWrite] = {}
         self._queued: dict[str, bool] = {}

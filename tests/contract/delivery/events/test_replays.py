@@ -470,8 +470,8 @@ async def test_new_instance_lets_the_leader_restore_the_offset_after_an_outage(
                 harness.faults.lose_store_data()
             else:  # an old backup
                 (key,) = [f"replay:{stats.queue}" for stats in await harness.list_queues() if ".again." in stats.queue]
-                assert await harness.store.get_offset(key) == 3
-                await harness.store.put_offset(key, 1)
+                assert await harness.store.named_values.get_offset(key) == 3
+                await harness.store.named_values.put_offset(key, 1)
         await asyncio.sleep(2)
     await publish_numbers(payments, [3])
     await asyncio.sleep(10)

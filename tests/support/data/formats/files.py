@@ -17,8 +17,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
-from meshq.registry.embedded.keyspace import Hash, Set, SortedSet, Stream
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.keyspace import Hash, Set, SortedSet, Stream
+from meshq.redis.embedded.server import EmbeddedRedis
 
 _UNESCAPED = " " + string.punctuation.replace("%", "")
 _PRAGMAS = ("page_size", "auto_vacuum", "journal_mode", "application_id", "user_version")

@@ -131,14 +131,16 @@ async def write(harness: Harness) -> None:
     ]
     for name, action, depth in limit_steps:
         await asyncio.sleep(0.01)
-        await store.use_allowances("scanner", action, _get_allowance(name), "permit", depth, "reservation")
-    await store.add_usage("gateway", {"client": 30.0})
+        await store.limits.use_allowances("scanner", action, _get_allowance(name), "permit", depth, "reservation")
+    await store.limits.add_usage("gateway", {"client": 30.0})
 
     for name in ("running", "released", "cached", "pinned"):
-        await store.acquire_key(_get_key(name), "owner", lease_seconds=60)
-    await store.release_key(_get_key("released"), "owner", retry_state="step-2")
+        await store.idempotency.acquire_key(_get_key(name), "owner", lease_seconds=60)
+    await store.idempotency.release_key(_get_key("released"), "owner", retry_state="step-2")
     for name in ("cached", "pinned"):
-        await store.complete_key(_get_key(name), "owner", response=name.encode(), status=201, ttl_seconds=600)
+        await store.idempotency.complete_key(
+            _get_key(name), "owner", response=name.encode(), status=201, ttl_seconds=600
+        )
 
     now_ms = harness.now_ms
     holder: dict[str, Any] = {"instance": "scanner-1", "holder": "holder", "acquired_ms": now_ms, "attempt": 1}
@@ -151,8 +153,8 @@ async def write(harness: Harness) -> None:
         ("dd", Cancel(cancelled_by="caller")),
     ]
     for job_id, update in job_steps:
-        await store.update_jobs("scanner", "shop", {job_id: update}, lost_until_ms=now_ms - 5)
-    await store.reserve_result("scanner", "shop", 100_000_000, 600_000, ResultClass.LARGE)
+        await store.jobs.update_jobs("scanner", "shop", {job_id: update}, lost_until_ms=now_ms - 5)
+    await store.result_quota.reserve_result("scanner", "shop", 100_000_000, 600_000, ResultClass.LARGE)
 
 
 async def probe(harness: Harness) -> dict[str, Any]:
@@ -161,18 +163,24 @@ async def probe(harness: Harness) -> dict[str, Any]:
     now_ms = harness.now_ms
     replies: dict[str, Any] = {}
     for name, depth in [("reserved", 0), ("ordered", 0), ("lent", 5), ("lent", 6)]:
-        refusal = await store.use_allowances("scanner", AllowanceAction.RESERVE, _get_allowance(name), depth=depth)
+        refusal = await store.limits.use_allowances(
+            "scanner", AllowanceAction.RESERVE, _get_allowance(name), depth=depth
+        )
         replies[f"concurrency is exhausted: {name}, depth {depth}"] = refusal is not None
-    replies["rate"] = await store.use_allowances("scanner", AllowanceAction.TAKE, _get_allowance("woken-rate"), "new")
-    replies["gateway's rate limit"] = await store.add_usage("gateway", {"client": 1.0})
+    replies["rate"] = await store.limits.use_allowances(
+        "scanner", AllowanceAction.TAKE, _get_allowance("woken-rate"), "new"
+    )
+    replies["gateway's rate limit"] = await store.limits.add_usage("gateway", {"client": 1.0})
     for name in ("running", "released", "cached", "pinned"):
-        replies[f"idempotency key: {name}"] = await store.acquire_key(_get_key(name), "other", lease_seconds=60)
-    replies["waiting jobs"] = await store.count_waiting_jobs(JobQuery(service="scanner"), now_ms)
-    replies["gaps"] = (await store.list_jobs(JobQuery(service="scanner"), now_ms)).gaps
-    replies["callees"] = await store.list_callees("shop")
-    replies["cancelled parents"] = await store.pop_cancelled_parents("scanner", max_count=10)
+        replies[f"idempotency key: {name}"] = await store.idempotency.acquire_key(
+            _get_key(name), "other", lease_seconds=60
+        )
+    replies["waiting jobs"] = await store.jobs.count_waiting_jobs(JobQuery(service="scanner"), now_ms)
+    replies["gaps"] = (await store.jobs.list_jobs(JobQuery(service="scanner"), now_ms)).gaps
+    replies["callees"] = await store.jobs.list_callees("shop")
+    replies["cancelled parents"] = await store.jobs.pop_cancelled_parents("scanner", max_count=10)
     replies["quota has room"] = [
-        (await store.reserve_result("scanner", "shop", size, 600_000, ResultClass.LARGE)).is_granted
+        (await store.result_quota.reserve_result("scanner", "shop", size, 600_000, ResultClass.LARGE)).is_granted
         for size in (150_000_000, 50_000_000)
     ]
     return replies
@@ -185,21 +193,25 @@ async def read_values(harness: Harness, job_ids: Iterable[str]) -> dict[str, Any
     snapshot = await registry.snapshot()
     catalog = snapshot.services["catalog"]
     (subscriptions,) = await registry.subscriptions.list_subscriptions(["catalog"])
-    output = await store.read_job_output("catalog", "shop", "emitting", OutputPosition())
-    suspended = await store.use_job_values("catalog", "suspended", Load())
+    output = await store.jobs.read_job_output("catalog", "shop", "emitting", OutputPosition())
+    suspended = await store.job_data.use_job_values("catalog", "suspended", Load())
     return {
-        "job records": {job_id: await store.get_job("catalog", "shop", job_id) for job_id in job_ids},
-        "checkpoint": msgspec.msgpack.decode(await store.get_job_checkpoint("catalog", "m1"), type=JobCheckpoint),
+        "job records": {job_id: await store.jobs.get_job("catalog", "shop", job_id) for job_id in job_ids},
+        "checkpoint": msgspec.msgpack.decode(
+            await store.job_data.get_job_checkpoint("catalog", "m1"), type=JobCheckpoint
+        ),
         "output": output and [entry.json.decode() for entry in output.entries],
         "job values": suspended.fields,
         "job copy": suspended.copy and decode_request("catalog", suspended.copy),
-        "earlier timer": (await store.use_job_values("catalog", "suspended", Verify(run="run:0", attempt=1))).status,
-        "delegation": await store.get_delegation("catalog", "shop", DELEGATION_NAME),
-        "retry record": msgspec.msgpack.decode(await store.get_value("retry-record"), type=_RetryRecord),
-        "cursor": msgspec.json.decode(await store.get_value("cursor"), type=Cursor),
+        "earlier timer": (
+            await store.job_data.use_job_values("catalog", "suspended", Verify(run="run:0", attempt=1))
+        ).status,
+        "delegation": await store.jobs.get_delegation("catalog", "shop", DELEGATION_NAME),
+        "retry record": msgspec.msgpack.decode(await store.named_values.get_value("retry-record"), type=_RetryRecord),
+        "cursor": msgspec.json.decode(await store.named_values.get_value("cursor"), type=Cursor),
         "schedule pause": await sync_pause(store, "catalog", "daily", known=None),
-        "offset": await store.get_offset("offset"),
-        "signing keys": await store.list_signing_keys("catalog"),
+        "offset": await store.named_values.get_offset("offset"),
+        "signing keys": await store.signing_keys.list_signing_keys("catalog"),
         "current versions": {name: service.current for name, service in snapshot.services.items()},
         "major versions": {"majors": catalog.majors, "unserved_majors": catalog.unserved_majors},
         "instance": catalog.instances[0],

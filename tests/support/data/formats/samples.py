@@ -53,6 +53,7 @@ from meshq.interfaces import Publication
 from meshq.messaging.jobs.schedule_pauses import SchedulePause, write_pause
 from meshq.messaging.jobs.scheduler import Cursor
 from meshq.messaging.jobs.wake import decode_request, encode_copy
+from meshq.store.jobs.layout import HistoryKeys
 from meshq_sidecar.inbound.jobs.checkpoints import JobCheckpoint
 from meshq_sidecar.inbound.ordering.retries import _RetryRecord
 from tests.support.data.formats import operations
@@ -444,26 +445,26 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
     records = {f"sample-{index}": record for index, record in enumerate(vary_flags(JOB_RECORD))}
     records_by_state = {state.value: JobRecord(state=state) for state in JobState}
     for job_id, record in (records | records_by_state).items():  # no sequence of commands sets all fields
-        key = store.jobs.get_record_key("catalog", "shop", job_id)
+        key = HistoryKeys("meshq:default").get_record_key("catalog", "shop", job_id)
         harness.redis.execute_nowait("SET", key, msgspec.msgpack.encode(record))
-    await store.put_job_checkpoint("catalog", "m1", encode_record(CHECKPOINT))
+    await store.job_data.put_job_checkpoint("catalog", "m1", encode_record(CHECKPOINT))
     for attempt in (1, 2):
         running = Report(state=JobState.RUNNING, overrides_lease=True, acquired_ms=attempt, lease_until_ms=NOW_MS)
-        await store.update_jobs("catalog", "shop", {"emitting": running})
+        await store.jobs.update_jobs("catalog", "shop", {"emitting": running})
         batch = OutputBatch([('"a"', str(attempt))], key=str(attempt), acquired_ms=attempt, fresh_replay_ms=NOW_MS)
-        await store.append_job_output("catalog", "shop", "emitting", batch)
+        await store.jobs.append_job_output("catalog", "shop", "emitting", batch)
     resumption = Resumption(fields={"draft": "[1]"}, opened_ms=NOW_MS)
     copy = encode_copy(SMALL_JOB.with_delivery(waits=1), "meshq.catalog.v1.work", reply_to="shop.results", priority=14)
     suspend = Suspend(resumption=resumption, run="run:0", attempt=2, timeouts_ms={"approval": 600_000}, copy=copy)
-    suspended = await store.use_job_values("catalog", "suspended", suspend)
+    suspended = await store.job_data.use_job_values("catalog", "suspended", suspend)
     confirm = Confirm(run="run:0", attempt=2, due_ms=NOW_MS + 600_000, placeholders={})
-    await store.use_job_values("catalog", "suspended", confirm)
-    await store.put_delegation("catalog", "shop", operations.DELEGATION_NAME, DELEGATION)
-    await store.put_value("retry-record", encode_record(RETRY_RECORD), ttl_seconds=600)
-    await store.put_value("cursor", msgspec.json.encode(CURSOR), ttl_seconds=600)
+    await store.job_data.use_job_values("catalog", "suspended", confirm)
+    await store.jobs.put_delegation("catalog", "shop", operations.DELEGATION_NAME, DELEGATION)
+    await store.named_values.put_value("retry-record", encode_record(RETRY_RECORD), ttl_seconds=600)
+    await store.named_values.put_value("cursor", msgspec.json.encode(CURSOR), ttl_seconds=600)
     await write_pause(store, "catalog", "daily", SCHEDULE_PAUSE)
-    await store.put_offset("offset", 17)
-    await store.add_signing_key("catalog", b"key\xff", ttl_seconds=600)
+    await store.named_values.put_offset("offset", 17)
+    await store.signing_keys.add_signing_key("catalog", b"key\xff", ttl_seconds=600)
     for service, current in CURRENT_VERSIONS.items():
         await registry.register(dataclasses.replace(INSTANCE, service=service))
         await registry.put_current_version(service, current)

@@ -20,11 +20,11 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
 from meshq.core.registry.retries import RetryBucket
 from meshq.interfaces import QueueStats, RegistryUnavailableError
-from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
-from meshq.registry.redis.store.client import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import PrometheusMetrics
+from meshq.store.client import RedisStore
 from tests.support.http_tools import connected
 from tests.support.registries import create_registry
 

@@ -67,7 +67,7 @@ async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
     await harness.set_route("ocr", limits=[{"rate": "1/m"}])
     await shop.send("ocr@1")
     (await ocr.app.next_request()).respond(200)
-    list_jobs = harness.store.list_jobs
+    list_jobs = harness.store.jobs.list_jobs
     monkeypatch.setattr(
         type(harness.store), "list_jobs", lambda _, query, now: list_jobs(query._replace(caller="x"), now)
     )

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshq.core.jobs.record import JobListing, JobQuery
-from meshq.registry.redis.store.client import RedisStore
+from meshq.store.client import RedisStore
 from tests.support.harness import Harness, Pod
 
 ACME = {"Meshq-Label": "tenant=acme"}

@@ -26,9 +26,9 @@ async def add_job(harness: Harness, name: str, service: str = "ocr", age_ms: int
         key: fields.pop(key) for key in ("path", "labels", "due_ms") if key in fields
     }
     acceptance = Accept(created_ms=harness.now_ms - age_ms, **accepted_fields)
-    await harness.store.update_jobs(service, "shop", {job_id: acceptance})
+    await harness.store.jobs.update_jobs(service, "shop", {job_id: acceptance})
     if fields:
-        await harness.store.update_jobs(service, "shop", {job_id: Report(**fields)})
+        await harness.store.jobs.update_jobs(service, "shop", {job_id: Report(**fields)})
     return job_id
 
 
@@ -97,7 +97,9 @@ async def test_filters_from_a_row_of_the_statistics_select_exactly_its_jobs(harn
 
 async def test_flat_listing_has_children_among_the_top_level_jobs(harness: Harness) -> None:
     await add_job(harness, "a", age_ms=3)
-    await harness.store.update_jobs("ocr", "ocr", {"b" * 48: Accept(created_ms=harness.now_ms - 2, parent="a" * 48)})
+    await harness.store.jobs.update_jobs(
+        "ocr", "ocr", {"b" * 48: Accept(created_ms=harness.now_ms - 2, parent="a" * 48)}
+    )
     await add_job(harness, "c")
 
     first = (await harness.control("GET /v1/jobs?flat=true&limit=2")).json()

@@ -27,7 +27,7 @@ async def get_stats(harness: Harness, query: str = "") -> Any:
 
 async def add_succeeded_job(harness: Harness, service: str = "ocr", major: int = 1) -> None:
     report = Report(state=JobState.SUCCEEDED, created_ms=harness.now_ms, path="/scan", major=major)
-    await harness.store.update_jobs(service, "shop", {f"{harness.now_ms}-{major}": report})
+    await harness.store.jobs.update_jobs(service, "shop", {f"{harness.now_ms}-{major}": report})
 
 
 def count_by_pattern(paths: Iterable[str]) -> dict[str, int]:
@@ -110,7 +110,7 @@ async def test_backlog_beyond_the_scan_limit_is_reported_and_hides_no_finished_j
     monkeypatch.setattr(job_stats, "MAX_SCANNED_JOBS", 1000)
     await add_succeeded_job(harness)
     backlog = {f"j{number}": Accept(created_ms=harness.now_ms, path="/scan") for number in range(1001)}
-    await harness.store.update_jobs("ocr", "shop", backlog)
+    await harness.store.jobs.update_jobs("ocr", "shop", backlog)
 
     body = await get_stats(harness)
 

@@ -10,8 +10,8 @@ from meshq.core.jobs.updates import Cancel, Defer, Report
 from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.jobs.history_writer import build_deferral
-from meshq.registry.redis.store.client import RedisStore
 from meshq.scaling.signals import get_gauge_values
+from meshq.store.client import RedisStore
 from tests.support.harness import Harness, Pod
 
 
@@ -97,17 +97,17 @@ async def test_count_fails_instead_of_omitting_jobs_while_the_store_reconnects(h
     _, _, job_ids = await start_backlog(harness)
     store = harness.connect_store()
     with harness.faults.outage("store"), pytest.raises(StoreUnavailableError):
-        await store.get_job("ocr", "shop", job_ids[0])
+        await store.jobs.get_job("ocr", "shop", job_ids[0])
 
     with pytest.raises(StoreUnavailableError):
-        await store.count_waiting_jobs(JobQuery(), harness.now_ms)
+        await store.jobs.count_waiting_jobs(JobQuery(), harness.now_ms)
 
 
 async def test_caller_outside_the_allow_list_cannot_feign_waiting_jobs(harness: Harness) -> None:
     ocr = await harness.start("ocr")
     await harness.set_route("ocr", allow=["shop"])
     await ocr.terminate()
-    await harness.store.update_jobs("ocr", "evil", {"forged": Defer(limit="rate 1/s", major=1)})
+    await harness.store.jobs.update_jobs("ocr", "evil", {"forged": Defer(limit="rate 1/s", major=1)})
 
     assert await read_counts(harness) == ("0", "0", "0")
     assert (await harness.control("POST /v1/retire/ocr@1", json={"force": True})).status == 200
@@ -129,14 +129,14 @@ async def test_held_jobs_start_one_replica_from_zero(harness: Harness) -> None:
 async def test_deferral_restores_a_lost_record_but_keeps_a_cancellation(harness: Harness) -> None:
     shop, _, job_ids = await start_backlog(harness)
     (request,) = decode(next(each.body for each in shop.broker.published if each.message_id == job_ids[1]))
-    record = await harness.store.get_job("ocr", "shop", request.id)
+    record = await harness.store.jobs.get_job("ocr", "shop", request.id)
     deferral = build_deferral(request, "meshq.ocr.v1.work", record.limit)
 
-    await harness.store.update_jobs("ocr", "shop", {"lost": deferral})
-    assert await harness.store.get_job("ocr", "shop", "lost") == record
+    await harness.store.jobs.update_jobs("ocr", "shop", {"lost": deferral})
+    assert await harness.store.jobs.get_job("ocr", "shop", "lost") == record
 
-    await harness.store.update_jobs("ocr", "shop", {"lost": Cancel(cancelled_by="caller")})
-    replies = await harness.store.update_jobs("ocr", "shop", {"lost": deferral})
+    await harness.store.jobs.update_jobs("ocr", "shop", {"lost": Cancel(cancelled_by="caller")})
+    replies = await harness.store.jobs.update_jobs("ocr", "shop", {"lost": deferral})
     assert replies["lost"].record.state == JobState.CANCELLED
 
 
@@ -149,7 +149,7 @@ async def test_children_are_cancelled_by_a_purge_of_their_parent_but_not_by_a_fo
     parent.respond(503, headers={"Retry-After": "600"})
 
     forgery = Report(state=JobState.CANCELLED, has_children=True)
-    await harness.store.update_jobs("documents", "evil", {parent.id: forgery})
+    await harness.store.jobs.update_jobs("documents", "evil", {parent.id: forgery})
     await asyncio.sleep(3)
     assert (await documents.result(child_id)).status == 202
 

@@ -40,8 +40,8 @@ class JobLeases(RuleBasedStateMachine):
         self.is_over = False
 
     def apply(self, update: JobUpdate) -> StartDecision | None:
-        replies = self.runner.run(self.store.update_jobs("ocr", "front", {"job": update}))
-        self.record = self.runner.run(self.store.get_job("ocr", "front", "job"))
+        replies = self.runner.run(self.store.jobs.update_jobs("ocr", "front", {"job": update}))
+        self.record = self.runner.run(self.store.jobs.get_job("ocr", "front", "job"))
         return replies.get("job", JobReply(self.record, StartDecision.START)).decision
 
     @property
@@ -158,9 +158,9 @@ async def test_only_replays_and_later_submissions_restart_a_job(
     now_ms = clock.mesh_ms()
     lease_until_ms = now_ms + LEASE_MS if state is JobState.RUNNING else 0
     report = Report(state=state, submission=FIRST, lease_until_ms=lease_until_ms, next_attempt=2, due_ms=now_ms)
-    await store.update_jobs("ocr", "front", {"job": report})
+    await store.jobs.update_jobs("ocr", "front", {"job": report})
     check = Check(holder="new", attempt=1, submission=submission, replays=replays, created_ms=now_ms + offset_ms)
 
-    replies = await store.update_jobs("ocr", "front", {"job": check})
+    replies = await store.jobs.update_jobs("ocr", "front", {"job": check})
 
     assert replies["job"].decision is decision

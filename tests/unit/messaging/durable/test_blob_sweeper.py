@@ -119,12 +119,12 @@ async def test_job_that_has_waited_for_a_year_keeps_the_objects_for_its_service(
     report = Report(state=JobState.RUNNING, created_ms=harness.now_ms - 365 * DAY * 1000)
     later_ms = harness.now_ms + DAY * 1000
     if state == "lost":
-        await harness.store.mark_data_loss("shop")
+        await harness.store.job_data.mark_data_loss("shop")
     elif state == "waiting":
         report = replace(report, state=JobState.RETRYING, reason=f"{WAITING_PREFIX}approval", major=1, due_ms=later_ms)
-        await harness.store.update_jobs("orders", "shop", {"a": report})
+        await harness.store.jobs.update_jobs("orders", "shop", {"a": report})
     else:
-        await harness.store.update_jobs("orders", "shop", {"a": replace(report, lease_until_ms=later_ms)})
+        await harness.store.jobs.update_jobs("orders", "shop", {"a": replace(report, lease_until_ms=later_ms)})
     await asyncio.sleep(3.5 * INTERVAL)
     assert needed.exists()
 

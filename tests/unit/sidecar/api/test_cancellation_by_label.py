@@ -175,6 +175,6 @@ async def test_delegation_that_names_another_callers_job_cancels_nothing(harness
     name = "delegation:" + "0" * 32
 
     for caller, state in (("mail", "scheduled"), ("shop", "cancelled")):
-        await harness.store.put_delegation("crm", caller, name, request)
+        await harness.store.jobs.put_delegation("crm", caller, name, request)
         await asyncio.sleep(5)
         assert await get_states(harness, child_id) == [state]

@@ -137,7 +137,7 @@ async def test_pending_call_record_is_still_stored_after_13_days(harness: Harnes
     with pytest.MonkeyPatch.context() as patch:  # 13 days would exceed the harness's time limit
         future_ms = harness.now_ms + 13 * 24 * HOUR * 1000
         patch.setattr(harness.clock, "mesh_ms", lambda: future_ms)
-        assert await harness.store.get_job("orders", "checkout", call_id) is not None
+        assert await harness.store.jobs.get_job("orders", "checkout", call_id) is not None
 
 
 async def test_status_code_of_a_failure_is_reported_even_if_its_response_exceeds_the_quota(harness: Harness) -> None:
@@ -159,14 +159,16 @@ async def test_duplicate_that_stores_the_missing_result_clears_the_reason(harnes
 
     for result, reason in ((None, "result-not-stored"), (b"result", "")):
         report = Report(state=JobState.SUCCEEDED, overrides_lease=True, result=result, reason=reason)
-        await harness.store.update_jobs("orders", "checkout", {job_id: report})
+        await harness.store.jobs.update_jobs("orders", "checkout", {job_id: report})
         assert (await checkout.job(job_id)).get("reason", "") == reason
 
 
 async def test_request_status_returns_an_error_if_the_stored_result_is_corrupt(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "1h"})
-    await harness.store.update_jobs("orders", "checkout", {call_id: Report(state=JobState.SUCCEEDED, result=bytes(9))})
+    await harness.store.jobs.update_jobs(
+        "orders", "checkout", {call_id: Report(state=JobState.SUCCEEDED, result=bytes(9))}
+    )
 
     assert (await checkout.result(call_id)).error == "bad-gateway"
 
@@ -222,7 +224,9 @@ async def test_accepted_calls_are_recorded_in_batches_by_service(
     await asyncio.sleep(1.1)
 
     assert checkout.store.calls.count("update_jobs") - outage.hits == 4
-    assert {job.id: job.service for job in (await harness.store.list_jobs(JobQuery(), harness.now_ms)).jobs} == services
+    assert {
+        job.id: job.service for job in (await harness.store.jobs.list_jobs(JobQuery(), harness.now_ms)).jobs
+    } == services
 
 
 async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_reports_its_status(harness: Harness) -> None:

@@ -134,14 +134,14 @@ class JobDispatcher:
         self._contend_at = now + CONTEND_INTERVAL_SECONDS
         remaining = iter(self._turns.list_allowances_with_precedence())
         while allowances := list(islice(remaining, MAX_LANES_PER_ROUND)):
-            await self._context.store.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
+            await self._context.store.limits.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
 
     async def _start_pass(self) -> None:
         if self.lanes.limits != self._context.policy.limits:
             await self.lanes.set_limits(self._context.policy.limits)
         await self.lanes.nest_labels()
         may_be_blocked = self._turns.next_due_at < math.inf
-        freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
+        freed = await self._context.store.limits.pop_freed_allowances(self._service) if may_be_blocked else set()
         self.sorter.follow_snapshot()
         unserved_queues = self._find_unserved_queues()
         if unserved_queues and self.sorter.is_active:
@@ -201,7 +201,7 @@ class JobDispatcher:
         key = lane.key
         if not key.allowances:
             return None
-        refusal = await self._context.store.use_allowances(
+        refusal = await self._context.store.limits.use_allowances(
             self._service, action, key.allowances, depth=key.depth, reservation=reservation
         )
         self._context.unreadable_data.add_refusal(refusal)
@@ -286,7 +286,7 @@ class JobDispatcher:
             elif job.lane is not None and job.deferral is not None:
                 updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=self._describe_wait(job.lane))
         for caller, updates in updates_by_caller.items():
-            cancelled = await self._context.store.update_jobs(self._service, caller, updates)
+            cancelled = await self._context.store.jobs.update_jobs(self._service, caller, updates)
             for job in jobs:
                 if job.caller == caller and job.id in cancelled:
                     self._queue.move(job, Move(job.queue))

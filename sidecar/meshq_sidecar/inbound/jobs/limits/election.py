@@ -88,7 +88,7 @@ class DispatcherElection:
 
     async def _acquire_lease(self, seconds: float) -> bool:
         owner = f"{self._context.identity.instance}/{self._context.inbox}"
-        return await self._context.store.acquire_lease(f"dispatch:{self.queue}", owner, seconds)
+        return await self._context.store.leases.acquire_lease(f"dispatch:{self.queue}", owner, seconds)
 
     async def _serve_term(self) -> None:
         logger.info("dispatching the jobs that wait for their limits")

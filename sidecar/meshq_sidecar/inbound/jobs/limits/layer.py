@@ -311,7 +311,7 @@ class JobLimiter:
 
     async def _write(self, permit: _Permit) -> Refusal | None:
         service = self._context.identity.service
-        refusal = await self._context.store.use_allowances(
+        refusal = await self._context.store.limits.use_allowances(
             service, permit.action, permit.allowances, permit.id, permit.depth, permit.reservation
         )
         self._context.unreadable_data.add_refusal(refusal)

@@ -265,4 +265,4 @@ class HeldQueue:
             with suppress(StoreUnavailableError):
                 service = self._context.identity.service
                 read = Read(created_ms=request.durable_options.accepted_ms)
-                await self._context.store.update_jobs(service, message.sender.name, {request.id: read})
+                await self._context.store.jobs.update_jobs(service, message.sender.name, {request.id: read})

@@ -196,7 +196,7 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
 ) -> None:
     orders, shop = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("shop")
     job_id = await shop.send("orders", headers={"Meshq-Key": "a"})
-    request, update_jobs = await orders.app.next_request(), harness.store.update_jobs
+    request, update_jobs = await orders.app.next_request(), harness.store.jobs.update_jobs
     await asyncio.sleep(1.2)
     await shop.api(f"DELETE /v1/jobs/{job_id}")
 

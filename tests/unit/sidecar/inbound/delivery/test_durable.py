@@ -586,7 +586,7 @@ async def test_message_in_a_newer_wire_version_waits_for_an_upgraded_sidecar(
     assert (request.id, request.headers["Meshq-Caller"]) == ("m1", "checkout")
     request.respond()
     assert await harness.depth(WORK) == (0, 0)
-    record, result = await harness.store.get_result("orders", "checkout", "m1")
+    record, result = await harness.store.jobs.get_result("orders", "checkout", "m1")
     assert (record.state, decode(result)[0].status) == ("succeeded", 200)
 
 

@@ -667,7 +667,7 @@ async def test_forged_result_cannot_read_or_delete_another_messages_body(harness
 
     assert (await waiting).status == 202
     success = Report(state=JobState.SUCCEEDED, overrides_lease=True, result=encode(forged))
-    await harness.store.update_jobs("evil", "shop", {call_id: success})
+    await harness.store.jobs.update_jobs("evil", "shop", {call_id: success})
     await asyncio.sleep(2)
     assert (await shop.result(call_id)).error == "bad-gateway"
     assert await reasons(harness, "shop.v1") == ["body-denied"]

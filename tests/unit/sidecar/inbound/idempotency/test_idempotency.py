@@ -234,7 +234,7 @@ async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
 ) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
-    done = harness.store.complete_key
+    done = harness.store.idempotency.complete_key
     monkeypatch.setattr(
         orders.store, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
     )

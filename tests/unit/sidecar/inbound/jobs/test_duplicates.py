@@ -37,7 +37,7 @@ async def evict(harness: Harness, billing: Pod, shop: Pod, job_id: str) -> None:
     await succeed(billing, shop, headers={})
     billing.app.requests.pop()
     await asyncio.sleep(2)
-    assert await harness.store.get_job("billing", "shop", job_id) is None
+    assert await harness.store.jobs.get_job("billing", "shop", job_id) is None
 
 
 def list_claims(harness: Harness) -> list[bytes]:

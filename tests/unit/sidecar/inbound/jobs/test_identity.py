@@ -21,7 +21,7 @@ async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
 
 async def get_states(harness: Harness) -> list[str]:
     await asyncio.sleep(15)
-    return [job.record.state for job in (await harness.store.list_jobs(JobQuery(), harness.now_ms)).jobs]
+    return [job.record.state for job in (await harness.store.jobs.list_jobs(JobQuery(), harness.now_ms)).jobs]
 
 
 @pytest.mark.parametrize(("options", "status", "starts"), [({"Meshq-Delay": "3s"}, 204, 0), ({}, 202, 1)])
@@ -87,9 +87,9 @@ async def test_submission_restarts_a_failed_job_at_once(
 async def test_restart_tolerates_a_caller_whose_clock_lags(
     harness: Harness, lag_ms: int, decision: StartDecision
 ) -> None:
-    await harness.store.update_jobs("ocr", "shop", {"job": Report(state=JobState.FAILED, submission="a")})
+    await harness.store.jobs.update_jobs("ocr", "shop", {"job": Report(state=JobState.FAILED, submission="a")})
     check = Check(created_ms=harness.now_ms - lag_ms, submission="b", attempt=1)
-    assert (await harness.store.update_jobs("ocr", "shop", {"job": check}))["job"].decision is decision
+    assert (await harness.store.jobs.update_jobs("ocr", "shop", {"job": check}))["job"].decision is decision
 
 
 async def test_submission_gets_a_result_whose_guarantee_has_ended(harness: Harness) -> None:
@@ -130,7 +130,7 @@ async def test_service_that_knows_a_jobs_id_can_neither_affect_nor_hide_the_job(
         await harness.publish_raw(message, "evil")
     await asyncio.sleep(1)
     for history in (("ocr", "evil"), ("evil", "shop")):
-        await harness.store.update_jobs(*history, dict.fromkeys([job_id, job_id + "0"], Accept()))
+        await harness.store.jobs.update_jobs(*history, dict.fromkeys([job_id, job_id + "0"], Accept()))
 
     assert ((await shop.result(job_id)).json()["state"], ocr.app.requests, shop.app.requests) == ("scheduled", [], [])
     await harness.cli("jobs", "cancel", job_id[:12])

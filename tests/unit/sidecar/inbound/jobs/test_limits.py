@@ -423,7 +423,7 @@ async def test_jobs_that_lack_a_slot_show_that_and_keep_their_priority(harness: 
 async def test_reservation_of_a_lost_wake_expires_under_a_backlog(harness: Harness) -> None:
     shop, ocr = await start(harness, {"concurrency": 2}, after=2)
     allowances = find_allowances((JobLimit(concurrency=2),), b"/", "")
-    await harness.store.use_allowances("ocr", AllowanceAction.RESERVE, allowances, reservation="lost")
+    await harness.store.limits.use_allowances("ocr", AllowanceAction.RESERVE, allowances, reservation="lost")
     await send(shop, 20)
     await asyncio.sleep(1)
     assert len(ocr.app.in_flight) == 1

@@ -214,7 +214,7 @@ async def test_woken_job_is_queued_and_its_timer_does_not_run_it_again(harness: 
     await front.send("reviews")  # the history evicts the first job for this one
     (await reviews.app.next_request()).respond(200)
     await asyncio.sleep(2)
-    assert await harness.store.get_job("reviews", "front", job_id) is None
+    assert await harness.store.jobs.get_job("reviews", "front", job_id) is None
     await asyncio.sleep(30)
 
     assert (len(reviews.app.requests), await harness.depth(WORK)) == (3, (0, 0))
@@ -319,7 +319,7 @@ async def test_job_that_has_waited_for_weeks_is_counted_while_a_limit_holds_it(h
     await put(reviews, job_id, "approval")
     await asyncio.sleep(2)
 
-    counts = await harness.store.count_waiting_jobs(JobQuery(service="reviews"), harness.now_ms)
+    counts = await harness.store.jobs.count_waiting_jobs(JobQuery(service="reviews"), harness.now_ms)
     assert [count.limited for count in counts] == [1]
 
 

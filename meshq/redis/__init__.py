@@ -1,0 +1,1 @@
+"""The Redis client below the registry and the store: standalone, Sentinel, cluster, or `embedded` in the process."""

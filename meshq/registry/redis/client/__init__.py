@@ -1,1 +1,0 @@
-"""Connects to Redis, standalone, through Sentinel or as a cluster, and batches the commands."""

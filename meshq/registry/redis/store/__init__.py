@@ -1,1 +1,0 @@
-"""`interfaces.Store` on Redis: job records, idempotency keys and leases. Its scripts are in ../lua/store."""

@@ -1,0 +1,1 @@
+"""What the store keeps about jobs. `layout` lists the keys, and `records` reads and writes single jobs."""
