@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from meshq.core.delivery.blob_keys import MARKER_PREFIX, BlobKey, get_installation_id, is_installation_id
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.http.streams import BodyStream
 from meshq.core.protocol.declarations import installation_topology
 from meshq.core.protocol.topology import INSTALLATION_QUEUE

@@ -23,8 +23,8 @@ from pydantic import (
 
 from meshq.core.http.messages import HOP_BY_HOP_HEADERS
 from meshq.core.jobs import schedules as core_schedules
+from meshq.core.jobs.allowances import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, JobLimit
 from meshq.core.jobs.labels import LABEL_NAME_PATTERN
-from meshq.core.jobs.limits import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, JobLimit
 from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
 from meshq.core.parsing.retry_syntax import MAX_RETRY_DELAYS
 from meshq.core.parsing.scalars import to_json_values

@@ -7,7 +7,7 @@ from typing import get_args
 from msgspec import structs
 
 from meshq.core.formats import MARKED_VERSION_BYTES
-from meshq.core.jobs.limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS, RESERVATION_MS
+from meshq.core.jobs.allowances import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS, RESERVATION_MS
 from meshq.core.jobs.output import MAX_OUTPUT_BYTES
 from meshq.core.jobs.record import (
     CANCELLED_BY_CALLER,

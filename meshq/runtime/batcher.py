@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
-from meshq.core.traffic.limits import MAX_BATCH_BYTES, split_into_batches
+from meshq.core.traffic.message_size import MAX_BATCH_BYTES, split_into_batches
 from meshq.runtime.tasks import BackgroundTasks, call_logging_errors, resolve_future
 
 

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.redis.connection import RedisEndpoint
 from meshq.store.batching import RedisBatcher
 from meshq.store.idempotency import RedisIdempotencyStore

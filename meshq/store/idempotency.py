@@ -17,15 +17,9 @@ import logging
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
-from meshq.core.delivery.idempotency import (
-    KEY_TTL_SECONDS,
-    LARGE_RESPONSE_BYTES,
-    IdempotencyKey,
-    RetentionLimits,
-    is_storable,
-    pin_quota,
-)
+from meshq.core.delivery.idempotency import KEY_TTL_SECONDS, IdempotencyKey
 from meshq.core.delivery.principal import hash_parts
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES, RetentionLimits, is_storable, pin_quota
 from meshq.core.formats import StoredFormat
 from meshq.interfaces import KeyLookup, KeyState, StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.store.batching import FULL_MESSAGE, FunctionCaller, RedisBatcher, to_ms

@@ -9,11 +9,9 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/ that describe t
 
 from collections.abc import Mapping, Sequence
 
-from meshq.core.delivery.idempotency import (
-    RetentionLimits,
-)
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.formats import StoredFormat
-from meshq.core.jobs.limits import Allowance, AllowanceAction, Refusal
+from meshq.core.jobs.allowances import Allowance, AllowanceAction, Refusal
 from meshq.store.batching import RedisBatcher
 
 

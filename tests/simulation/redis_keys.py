@@ -1,6 +1,6 @@
 """Records what an operator would find in Redis after a run."""
 
-from meshq.core.delivery.idempotency import DAY_SECONDS
+from meshq.core.delivery.retention import DAY_SECONDS
 from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock

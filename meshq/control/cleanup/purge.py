@@ -57,7 +57,9 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.durable.body_store import BodyStore
-from meshq.messaging.jobs.history_writer import cancel_jobs, iter_job_pages, record_purged, update_jobs
+from meshq.messaging.jobs.bulk import iter_job_pages, update_jobs
+from meshq.messaging.jobs.cancellation import cancel_jobs
+from meshq.messaging.jobs.purged_records import record_purged
 from meshq.messaging.publisher import Publisher, RetryWindow
 
 logger = logging.getLogger(__name__)

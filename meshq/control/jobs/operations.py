@@ -30,9 +30,9 @@ from meshq.core.jobs.timeline import describe_timeline
 from meshq.core.parsing.units import pluralize
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Clock, Store, StoreDataError, StoreUnavailableError
+from meshq.messaging.jobs.cancellation import CancelOutcome, cancel_job, cancel_jobs
 from meshq.messaging.jobs.descendants import find_descendants, prepare_cancellation
 from meshq.messaging.jobs.filter_cancellation import FilterCancellation
-from meshq.messaging.jobs.history_writer import CancelOutcome, cancel_job, cancel_jobs
 from meshq.messaging.jobs.wake import NOT_WAKEABLE_DETAIL, Publish, wake_job
 
 MAX_LOADED_JOBS = 200_000

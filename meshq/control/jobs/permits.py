@@ -5,7 +5,7 @@ That instance's jobs keep running. It sends their permits through the broker, an
 
 from contextlib import suppress
 
-from meshq.core.jobs.limits import Allowance, AllowanceAction
+from meshq.core.jobs.allowances import Allowance, AllowanceAction
 from meshq.core.protocol import frames
 from meshq.interfaces import LimitStore, StoreUnavailableError
 

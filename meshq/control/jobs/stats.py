@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshq.control.overview.stats import percentiles_as_json
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.jobs.record import UNFINISHED_STATES, JobQuery, JobState
 from meshq.core.jobs.stats import JobStats, SampledJobs, StatsByPattern

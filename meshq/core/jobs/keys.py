@@ -11,7 +11,7 @@ record of its own, a request-reply call has none, and a delayed one can outlast 
 import re
 from typing import NamedTuple
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobRecord
 from meshq.core.jobs.result_room import WAITS_TO_FINISH
 from meshq.core.jobs.updates import JOB_LEASE_MS, KEY_TTL_MS

@@ -8,7 +8,7 @@ job is read, so each sender counts for itself.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from meshq.core.jobs.limits import JobLimit, Label, list_label_names, select_labels
+from meshq.core.jobs.allowances import JobLimit, Label, list_label_names, select_labels
 from meshq.core.protocol.call import NORMAL_PRIORITY, PRIORITIES
 
 WAKE_PRIORITY = 31

@@ -20,7 +20,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from meshq.core.delivery.idempotency import KEY_TTL_SECONDS, LARGE_RESPONSE_BYTES
+from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES
 from meshq.core.jobs.record import NO_MAJOR, NO_PERCENT, JobRecord, JobState
 from meshq.core.protocol.message import Uniqueness
 

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from meshq.core.errors import Code, Problem
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.allowances import JobLimit
 from meshq.core.jobs.schedules import Schedule
 from meshq.core.names import MAX_MAJOR_VERSION, SERVICE_ID_PATTERN, Version, format_service
 from meshq.core.parsing.retry_syntax import (

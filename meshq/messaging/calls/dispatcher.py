@@ -19,7 +19,7 @@ from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, fast_path_routing_key
 from meshq.core.registry.current_version import get_default_weights, list_stopped_majors
 from meshq.core.selectors import Address, major_selector
-from meshq.core.traffic.limits import MAX_BATCH_CALLS
+from meshq.core.traffic.message_size import MAX_BATCH_CALLS
 from meshq.core.traffic.routing import Route, check_selector, resolve_route
 from meshq.interfaces import Publication
 from meshq.messaging.calls.balancer import Balancer, Target

@@ -20,8 +20,8 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination
 from meshq.core.registry.route_policy import CLIENT_AFFINITY
 from meshq.core.traffic.eligibility import find_preview, generate_draws, get_session, get_sticky_value, hash_key
-from meshq.core.traffic.limits import request_too_large
 from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, count_large_body_bytes
+from meshq.core.traffic.message_size import request_too_large
 from meshq.messaging.calls import error_responses
 from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction
 from meshq.messaging.calls.pending import PendingCall

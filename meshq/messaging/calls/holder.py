@@ -29,8 +29,8 @@ from meshq.core.protocol.frames import CallAddress, ReturnReason
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.core.traffic.memory_budget import MemoryShare
+from meshq.core.traffic.message_size import MAX_BATCH_REPLIES
 from meshq.interfaces import BrokerState, Publication, PublishOutcome
 from meshq.messaging.calls.record_sender import RecordSender
 from meshq.messaging.calls.streams import Stream, StreamEndpoint

@@ -10,7 +10,7 @@ from collections import deque
 from msgspec import Struct
 
 from meshq.core.protocol.topology import FAST_PATH_KIND, REPLIES_EXCHANGE
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
+from meshq.core.traffic.message_size import MAX_BATCH_REPLIES, shrink_to_fit
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.sender import Sender
 from meshq.runtime.batcher import Batcher

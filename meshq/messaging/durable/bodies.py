@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from meshq.core.delivery.blob_keys import MIRRORED_SUFFIX, BlobKey, BlobKind
 from meshq.core.errors import ProblemError
 from meshq.core.http.streams import BodyStream
-from meshq.core.traffic.limits import fits_broker_limit
+from meshq.core.traffic.message_size import fits_broker_limit
 from meshq.messaging.durable.send import PendingLimit
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 from meshq.messaging.sender import Sender

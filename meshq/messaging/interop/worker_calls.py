@@ -17,7 +17,7 @@ from meshq.core.http.messages import HttpResponse
 from meshq.core.protocol.declarations import worker_reply_topology
 from meshq.core.protocol.topology import reply_queue
 from meshq.core.protocol.wire import DecodeError
-from meshq.core.traffic.limits import request_too_large
+from meshq.core.traffic.message_size import request_too_large
 from meshq.core.traffic.sinks import ExternalWorker
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.calls import error_responses

@@ -16,8 +16,9 @@ from meshq.core.jobs.ids import is_job_between
 from meshq.core.jobs.record import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.interfaces import Clock, JobStore, StoreUnavailableError
+from meshq.messaging.jobs.bulk import iter_job_pages
+from meshq.messaging.jobs.cancellation import cancel_jobs, cancel_unreadable_children
 from meshq.messaging.jobs.delegations import ReceivedDelegations
-from meshq.messaging.jobs.history_writer import cancel_jobs, cancel_unreadable_children, iter_job_pages
 
 MAX_PARENTS_PER_SCAN = 1000
 MAX_READS = 3

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 
 from meshq.core.jobs.record import CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR, JobState, ListedJob
 from meshq.interfaces import JobStore
-from meshq.messaging.jobs.history_writer import cancel_unreadable_children
+from meshq.messaging.jobs.cancellation import cancel_unreadable_children
 
 
 def find_descendants(ancestors: Collection[ListedJob], candidates: Sequence[ListedJob]) -> list[tuple[int, ListedJob]]:

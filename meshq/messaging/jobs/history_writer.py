@@ -1,41 +1,26 @@
-"""Writes to the job history in batches, and cancels jobs.
+"""Writes to the job history in batches.
 
 The store keeps one *history* of job records for each pair of a called service and a caller. The caller writes an
 `Accept` before it responds with 202. The instance that runs the job writes an `Acquire` to start it, and `Report`s of its
-state. A cancellation only marks the record, where that instance finds it.
+state.
 """
 
 import asyncio
 import logging
-import re
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterable, Mapping
-from enum import Enum
-from itertools import islice
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import batched
 
-from meshq.core.jobs.paths import get_job_path, get_job_query
 from meshq.core.jobs.record import (
-    CANCELLED_BY_CALLER,
-    CANCELLED_BY_PURGE,
-    MAX_JOBS_PER_PAGE,
-    NO_MAJOR,
-    UNFINISHED_STATES,
-    JobListing,
-    JobQuery,
     JobRecord,
     JobState,
-    ListedJob,
-    UnreadableRecord,
 )
-from meshq.core.jobs.result_room import WAITS_TO_FINISH
-from meshq.core.jobs.results import Result
-from meshq.core.jobs.updates import Accept, Acquire, Cancel, CancelChildren, Check, Defer, JobReply, JobUpdate, Report
-from meshq.core.names import SERVICE_ID_PATTERN, get_topic_major, get_topic_service
+from meshq.core.jobs.updates import Accept, Acquire, Check, JobReply, JobUpdate, Report
+from meshq.core.names import get_topic_service
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode
-from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_job_major, parse_job_service
-from meshq.interfaces import JobStore, Publication, StoreDataError, StoreUnavailableError
+from meshq.interfaces import JobStore, StoreUnavailableError
+from meshq.messaging.jobs.bulk import MAX_UPDATES_PER_WRITE
+from meshq.messaging.jobs.record_commands import build_acceptance
 from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.flush_loop import FlushLoop
 from meshq.runtime.tasks import BackgroundTasks
@@ -44,11 +29,8 @@ logger = logging.getLogger(__name__)
 
 MAX_UNWRITTEN_UPDATES = 100_000
 """The number of updates that wait in memory, in about 45 MB. Further ones are lost, which the history records as a gap."""
-MAX_UPDATES_PER_WRITE = 500
 FLUSH_INTERVAL_SECONDS = 0.1
 """The minimum time between two writes. A job that starts and finishes within it needs only one update."""
-CANCELLATION_CHECK_SECONDS = 0.5
-"""How often an instance asks the store whether a job that it holds was cancelled."""
 
 _History = tuple[str, str]
 """Identifies a history: the called service and the caller."""
@@ -135,7 +117,7 @@ class JobWriter:
         await self.write_queued(service, caller, job_ids)
         return await self._store.update_jobs(service, caller, updates)
 
-    async def write_queued(self, service: str, caller: str, job_ids: list[str]) -> None:
+    async def write_queued(self, service: str, caller: str, job_ids: Iterable[str]) -> None:
         """Write the queued updates of these jobs now. Raises `StoreUnavailableError`."""
         unwritten = self._unwritten.get((service, caller), {})
         if queued_ids := [job_id for job_id in job_ids if job_id in unwritten]:
@@ -144,8 +126,8 @@ class JobWriter:
     async def write_history(self, service: str, caller: str) -> None:
         """Write all queued updates of one history now. Raises `StoreUnavailableError`."""
         job_ids = list(self._unwritten.get((service, caller), ()))
-        for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
-            await self.write_queued(service, caller, job_ids[start : start + MAX_UPDATES_PER_WRITE])
+        for batch in batched(job_ids, MAX_UPDATES_PER_WRITE, strict=False):
+            await self.write_queued(service, caller, batch)
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""
@@ -174,228 +156,3 @@ class JobWriter:
         for job_id, update in batch.items():
             if updates.get(job_id) is update:
                 del updates[job_id]
-
-
-def get_due_ms(request: Request) -> int:
-    """Return the mesh time at which a job's requested delay ends, or 0 if it has none."""
-    delay_ms = request.durable_options.delay_seconds * 1000
-    return request.durable_options.accepted_ms + delay_ms if delay_ms else 0
-
-
-def build_acceptance(request: Request, topic: str, key: str = "", schedule: str = "") -> Accept:
-    """Return the caller's update for a job that it has sent to `topic`."""
-    lineage = request.durable_options.lineage
-    return Accept(
-        created_ms=request.durable_options.accepted_ms,
-        labels=request.durable_options.labels,
-        submission=request.durable_options.submission,
-        path=get_job_path(request.target),
-        major=get_topic_major(topic),
-        key=key,
-        unique=request.durable_options.unique,
-        is_unversioned=request.unversioned,
-        due_ms=get_due_ms(request),
-        fresh_replay_ms=request.durable_options.fresh_replay_ms,
-        query="" if lineage is None else get_job_query(request.target),
-        schedule=schedule,
-        root="" if lineage is None else lineage.root,
-        parent="" if lineage is None else lineage.parent,
-    )
-
-
-def build_deferral(request: Request, queue: str, limit: str) -> Defer:
-    """Return the update for a job from the work queue `queue` that waits for the limit with the description `limit`."""
-    lineage = request.durable_options.lineage
-    return Defer(
-        limit=limit,
-        created_ms=request.durable_options.accepted_ms,
-        path=get_job_path(request.target),
-        submission=request.durable_options.submission,
-        replays=request.replays,
-        major=parse_job_major(queue) if parse_job_service(queue) else NO_MAJOR,
-        attempt=request.attempt,
-        labels=request.durable_options.labels,
-        root="" if lineage is None else lineage.root,
-        parent="" if lineage is None else lineage.parent,
-    )
-
-
-def build_check(request: Request, holder: str = "", key: str = "") -> Check:
-    """Return the command that asks whether the process `holder` could start a job with this message."""
-    return Check(
-        created_ms=request.durable_options.accepted_ms,
-        submission=request.durable_options.submission,
-        replays=request.replays,
-        key=key,
-        unique=request.durable_options.unique,
-        holder=holder,
-        waits=request.durable_options.waits,
-        attempt=request.attempt,
-    )
-
-
-def build_result_publication(routing_key: str, result: Result) -> Publication:
-    """Return the message that takes a result with a callback to its caller's results queue."""
-    body = encode(result)
-    return Publication(
-        exchange=REPLIES_EXCHANGE, routing_key=routing_key, body=body, message_id=result.id, kind="result"
-    )
-
-
-async def iter_job_pages(store: JobStore, query: JobQuery, now_ms: int) -> AsyncIterator[JobListing]:
-    """Yield all matching jobs in pages, newest first, whatever `query.limit` is. Raises `StoreUnavailableError`."""
-    query = query._replace(limit=MAX_JOBS_PER_PAGE)
-    while True:
-        page = await store.list_jobs(query, now_ms)
-        yield page
-        if len(page.jobs) < query.limit:
-            return
-        query = query._replace(before=page.jobs[-1].cursor)
-
-
-def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
-    items = iter(updates.items())
-    while batch := dict(islice(items, MAX_UPDATES_PER_WRITE)):
-        yield batch
-
-
-class JobRef(NamedTuple):
-    """Identifies a job whose record has not been read."""
-
-    id: str
-    service: str
-    caller: str
-
-
-class CancelOutcome(Enum):
-    """The result of `cancel_job`."""
-
-    CANCELLED = "cancelled"  # the job is not running, and will not run
-    REQUESTED = "requested"  # an instance is running the job, and will abort it unless it finishes first
-    FINISHED = "finished"  # the job had already succeeded or failed
-
-
-async def cancel_job(
-    store: JobStore, service: str, caller: str, job_id: str, cancelled_by: str, created_ms: int = 0
-) -> CancelOutcome:
-    """Cancel a job.
-
-    Args:
-        store: The store.
-        service: The called service.
-        caller: The calling service.
-        job_id: The ID of the job.
-        cancelled_by: `CANCELLED_BY_CALLER`, or `CANCELLED_BY_OPERATOR`, in which case the caller's callback is invoked.
-        created_ms: As in `Cancel`.
-
-    Raises:
-        StoreDataError: The job's record is unreadable, and only an operator may replace it.
-        StoreUnavailableError: The store is unavailable.
-    """
-    replies = await store.update_jobs(
-        service, caller, {job_id: Cancel(cancelled_by=cancelled_by, created_ms=created_ms)}
-    )
-    if reason := replies[job_id].unreadable_reason:
-        raise StoreDataError(reason)
-    record = replies[job_id].record
-    if record is None or not (record.is_finished or record.limit == WAITS_TO_FINISH):
-        return CancelOutcome.REQUESTED
-    return CancelOutcome.CANCELLED if record.state == JobState.CANCELLED else CancelOutcome.FINISHED
-
-
-async def cancel_children(
-    store: JobStore, service: str, parent_id: str, recent_children: Iterable[tuple[str, str]], now_ms: int
-) -> None:
-    """Cancel the unfinished jobs that `service` has sent as children of one job.
-
-    Args:
-        store: The store.
-        service: The service that has run the parent.
-        parent_id: The parent's ID.
-        recent_children: The called service and the ID of children that the history may not have yet.
-        now_ms: The mesh time.
-
-    Raises:
-        StoreUnavailableError: The store is unavailable.
-    """
-    query = JobQuery(states=UNFINISHED_STATES, caller=service, parent=parent_id)
-    known_children = [JobRef(id=job_id, service=callee, caller=service) for callee, job_id in recent_children]
-    await cancel_jobs(store, known_children, CANCELLED_BY_CALLER)
-    has_unreadable = False
-    async for page in iter_job_pages(store, query, now_ms):  # including the children of earlier attempts
-        await cancel_jobs(store, page.jobs, CANCELLED_BY_CALLER)
-        has_unreadable |= page.gaps.has_unreadable
-    if has_unreadable:
-        await cancel_unreadable_children(store, service, [parent_id], CANCELLED_BY_CALLER, now_ms)
-
-
-async def cancel_unreadable_children(
-    store: JobStore, service: str, parent_ids: Iterable[str], cancelled_by: str, now_ms: int
-) -> None:
-    """Keep the children of these jobs of `service` from starting, although their records do not reveal their parents.
-
-    Any unreadable job that `service` has sent could be such a child, so each history with one gets the cancellation.
-
-    Raises:
-        StoreUnavailableError: The store is unavailable.
-    """
-    callees = set[str]()
-    async for page in iter_job_pages(store, JobQuery(states=UNFINISHED_STATES, caller=service), now_ms):
-        callees.update(job.service for job in page.jobs if isinstance(job.record, UnreadableRecord))
-    updates = dict.fromkeys(parent_ids, CancelChildren(cancelled_by=cancelled_by))
-    for callee in callees:
-        for batch in _split_into_batches(updates):
-            await store.update_jobs(callee, service, batch)
-
-
-async def cancel_jobs(store: JobStore, jobs: Iterable[ListedJob | JobRef], cancelled_by: str) -> None:
-    """Cancel jobs in batches, like `cancel_job`."""
-    await update_jobs(store, jobs, Cancel(cancelled_by=cancelled_by))
-
-
-async def update_jobs(store: JobStore, jobs: Iterable[ListedJob | JobRef], update: JobUpdate) -> dict[str, JobReply]:
-    """Apply one command to jobs of any history, in batches, and return the replies by job ID. Raises `StoreUnavailableError`."""
-    updates: defaultdict[_History, dict[str, JobUpdate]] = defaultdict(dict)
-    for job in jobs:
-        if isinstance(job, ListedJob) and isinstance(update, Cancel):
-            update = Cancel(cancelled_by=update.cancelled_by, created_ms=job.record.created_ms)
-        updates[job.service, job.caller][job.id] = update
-    replies: dict[str, JobReply] = {}
-    for (service, caller), history_updates in updates.items():
-        for batch in _split_into_batches(history_updates):
-            replies |= await store.update_jobs(service, caller, batch)
-    return replies
-
-
-async def record_purged(store: JobStore, callee: str, calls: Iterable[Request]) -> None:
-    """Mark jobs as cancelled because their messages are being removed from the queue.
-
-    Callbacks are not invoked. If Redis is short of memory, a job without a record gets none.
-
-    Args:
-        store: The store.
-        callee: The called service.
-        calls: The calls, at most a few thousand. Events and mirrored calls are not jobs, and are skipped.
-
-    Raises:
-        StoreUnavailableError: The store is unavailable. Repeating the call is safe.
-    """
-    # Only the submission that is running can cancel a running job, so each message of a job needs its own write.
-    message_counts = Counter[str]()
-    updates: defaultdict[tuple[str, int], dict[str, JobUpdate]] = defaultdict(dict)
-    for request in calls:
-        if request.is_job and re.fullmatch(SERVICE_ID_PATTERN, request.caller):
-            message_counts[request.id] += 1
-            updates[request.caller, message_counts[request.id]][request.id] = Report(
-                state=JobState.CANCELLED,
-                ended_by=CANCELLED_BY_PURGE,
-                overrides_lease=True,
-                created_ms=request.durable_options.accepted_ms,
-                submission=request.durable_options.submission,
-                replays=request.replays,
-                path=get_job_path(request.target),
-                result_ttl_ms=request.durable_options.result_ttl_ms,
-            )
-    for (caller, _), caller_updates in updates.items():
-        for batch in _split_into_batches(caller_updates):
-            await store.update_jobs(callee, caller, batch)

@@ -6,7 +6,7 @@ schedule's timing, so it also outlasts an edit of `cron`. Every function may rai
 
 import msgspec
 
-from meshq.core.delivery.idempotency import DAY_SECONDS
+from meshq.core.delivery.retention import DAY_SECONDS
 from meshq.core.formats import StoredFormat
 from meshq.interfaces import NamedValueStore
 

@@ -13,8 +13,8 @@ from itertools import takewhile
 import msgspec
 
 from meshq.core.backoff import backoff_seconds
-from meshq.core.delivery.idempotency import DAY_SECONDS
 from meshq.core.delivery.principal import hash_parts
+from meshq.core.delivery.retention import DAY_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.ids import make_nonce

@@ -22,8 +22,8 @@ from meshq.core.jobs.record import (
 )
 from meshq.core.jobs.updates import ARRIVAL_MS, Cancel
 from meshq.interfaces import Clock, JobStore, StoreFullError
+from meshq.messaging.jobs.bulk import JobRef, iter_job_pages, update_jobs
 from meshq.messaging.jobs.descendants import prepare_cancellation
-from meshq.messaging.jobs.history_writer import JobRef, iter_job_pages, update_jobs
 
 MAX_SCANS = 20
 """How often the history is searched for new descendants. A chain of quick jobs can stay ahead of every search."""

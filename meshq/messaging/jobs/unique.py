@@ -16,7 +16,7 @@ from meshq.core.delivery.principal import hash_parts
 from meshq.core.jobs.updates import MAX_POSTPONEMENT_DELAYS, MAX_POSTPONEMENT_MS, Replace
 from meshq.core.protocol.message import Uniqueness
 from meshq.interfaces import JobStore, StoreUnavailableError
-from meshq.messaging.jobs.history_writer import build_acceptance
+from meshq.messaging.jobs.record_commands import build_acceptance
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 
 logger = logging.getLogger(__name__)

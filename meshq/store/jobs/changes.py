@@ -5,7 +5,7 @@ from typing import Any
 
 import msgpack
 
-from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES
 from meshq.core.jobs.record import JobChanges, JobRecord
 from meshq.interfaces import StoreDataError, StoreUnavailableError
 from meshq.redis.connection import RedisCommand, RedisEndpoint, limit_call

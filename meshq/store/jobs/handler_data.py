@@ -9,9 +9,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/ that describe t
 
 import msgspec
 
-from meshq.core.delivery.idempotency import (
-    RetentionLimits,
-)
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.values import MAX_TIMER_SECONDS, MAX_VALUES_BYTES, ValuesCommand, ValuesReply, ValuesStatus
 from meshq.interfaces import StoreFullError
 from meshq.store.batching import FULL_MESSAGE, RedisBatcher, to_ms

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import msgspec
 
-from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, RetentionLimits
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES, RetentionLimits
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.output import RESET_ALL_JSON, AppendOutcome, OutputBatch, OutputEntry, OutputPosition, OutputSlice
 from meshq.core.jobs.record import get_change_tag

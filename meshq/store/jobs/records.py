@@ -9,7 +9,8 @@ import msgpack
 import msgspec
 from msgspec.structs import replace
 
-from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits, job_history_share
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES, RetentionLimits, job_history_share
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.delegations import DELEGATION_TTL_SECONDS, Delegation, decode_delegation, encode_delegation
 from meshq.core.jobs.ids import is_job_between

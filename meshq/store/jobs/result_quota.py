@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.result_room import (
     MAX_LINE_LENGTH,
     RESULT_OVERHEAD_BYTES,

@@ -18,7 +18,7 @@ local MAX_RESULT_BUCKETS = 70000 -- 8 days, more than the longest guarantee
 -- The part of the quota that a history gets whatever the shared counters say: 4 MiB by default. It ends at
 -- GUARANTEED_SHARE_FILL, because the shares of many histories would fill Redis.
 local GUARANTEED_SHARE = 1 / 64
-local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py
+local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/retention.py
 local MAX_EVICTIONS = 2000 -- per call, because a script blocks Redis. The next calls continue the work.
 
 -- Each of these three keys has a counterpart for every service, <key>:<service>.

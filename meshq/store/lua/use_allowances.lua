@@ -1,4 +1,4 @@
--- Applies an action to all allowances of one job. core/jobs/limits.py explains the terms, and defines the constants that
+-- Applies an action to all allowances of one job. core/jobs/allowances.py explains the terms, and defines the constants that
 -- redis/store_prelude.py adds.
 -- KEYS: a hash of the service's buckets, a sorted set of their names by the time at which they can be deleted, and a
 --   sorted set of the names of the freed allowances.

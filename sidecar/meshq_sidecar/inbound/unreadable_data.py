@@ -2,7 +2,7 @@
 
 import logging
 
-from meshq.core.jobs.limits import Refusal
+from meshq.core.jobs.allowances import Refusal
 from meshq.core.registry.load_reports import MAX_UNREADABLE_REASONS
 from meshq.interfaces import Clock, Metrics
 

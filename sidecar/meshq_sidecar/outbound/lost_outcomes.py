@@ -16,7 +16,7 @@ from meshq.core.protocol import topology
 from meshq.core.registry.current_version import list_stopped_majors
 from meshq.interfaces import JobStore, LeaseStore, Registry, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.backpressure.queue_depths import GetQueueStats
-from meshq.messaging.jobs.history_writer import iter_job_pages, update_jobs
+from meshq.messaging.jobs.bulk import iter_job_pages, update_jobs
 from meshq.messaging.sender import Sender
 
 SWEEP_INTERVAL_SECONDS = 60.0

@@ -35,7 +35,7 @@ from meshq.core.parsing.units import pluralize
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.message import DeadLetter, is_valid_message_id
 from meshq.core.protocol.message_codec import encode
-from meshq.core.traffic.limits import shrink_to_fit
+from meshq.core.traffic.message_size import shrink_to_fit
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
 from meshq.messaging.interop.dead_letters import to_replayable_body

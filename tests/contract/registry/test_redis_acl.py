@@ -19,9 +19,10 @@ import redis
 
 from meshq.core.acl import permissions
 from meshq.core.acl.permissions import REPLICATION_CHANNEL
-from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.retention import RetentionLimits
+from meshq.core.jobs.allowances import AllowanceAction, JobLimit, find_allowances
 from meshq.core.jobs.delegations import Delegation
-from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Cancel, Discard, Keep, Replace, Report

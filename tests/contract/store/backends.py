@@ -6,7 +6,7 @@ from typing import Any
 
 import redis.asyncio
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Report

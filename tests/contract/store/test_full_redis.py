@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Accept, Acquire, Cancel, Check, JobUpdate, Report, StartDecision

@@ -1,6 +1,6 @@
 """Contract tests for `LimitStore.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
-from meshq.core.jobs.limits import Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
+from meshq.core.jobs.allowances import Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
 from meshq.interfaces import Store
 from tests.contract.store.backends import StoreBackend
 

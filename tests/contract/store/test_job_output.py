@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.delivery.idempotency import DAY_SECONDS, RetentionLimits
+from meshq.core.delivery.retention import DAY_SECONDS, RetentionLimits
 from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.result_room import ResultClass

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from redis import Redis
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Report
 from meshq.redis.embedded.server import EmbeddedRedis

@@ -9,8 +9,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
+from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.delivery.principal import hash_parts
+from meshq.core.delivery.retention import LARGE_RESPONSE_BYTES, RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.updates import Accept, Cancel, Report
 from meshq.interfaces import KeyLookup, KeyState, Store, StoreDataError, StoreFullError, StoreUnavailableError

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, RetentionLimits
+from meshq.core.delivery.retention import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, RetentionLimits
 from meshq.core.jobs.ids import make_nonce
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.result_room import BlockedParent, HeldRoom, ResultClass

@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.delivery.idempotency import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, IdempotencyKey, RetentionLimits
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.retention import MAX_OVERHEAD_BYTES, MAX_STORED_BODY_BYTES, RetentionLimits
 from meshq.interfaces import KeyLookup, KeyState, Store
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, StoreBackend, reserve
 

@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import astuple
 
 from meshq.core.delivery.idempotency import IdempotencyKey
-from meshq.core.jobs.limits import Allowance, AllowanceAction
+from meshq.core.jobs.allowances import Allowance, AllowanceAction
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.updates import (
     Accept,

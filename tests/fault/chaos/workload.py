@@ -19,7 +19,7 @@ from itertools import cycle
 
 from redis import Redis
 
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.allowances import JobLimit
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.results import decode_result
 from meshq.core.names import Version

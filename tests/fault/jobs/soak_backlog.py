@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import redis
 
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.allowances import JobLimit
 from meshq.core.protocol.topology import held_queue
 from tests.fault.jobs.test_limits import SLOTS_PER_WORKER, Event, Pipeline
 from tests.support.processes.pods import ProcessMesh, SidecarProcess, running_process_mesh

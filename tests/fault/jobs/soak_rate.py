@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.allowances import JobLimit
 from tests.fault.jobs.test_limits import Pipeline, pipeline
 
 __all__ = ["pipeline"]

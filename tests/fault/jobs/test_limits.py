@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from meshq import backends
-from meshq.core.jobs.limits import PERMIT_LEASE_MS, JobLimit
+from meshq.core.jobs.allowances import PERMIT_LEASE_MS, JobLimit
 from meshq.core.registry.route_policy import Policy
 from meshq.runtime.clock import SystemClock
 from tests.support.processes.pods import ProcessMesh, environment, running_process_mesh

@@ -24,7 +24,7 @@ from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import ControlServer, build_management_reader, build_mesh
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.names import qualify
 from meshq.core.protocol.declarations import Binding
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats

@@ -157,13 +157,15 @@ def test_address_rate_limit_applies_before_authentication(tmp_path: Path) -> Non
     assert get_status(limited.admit(keys[2], "10.0.0.2")) == 200
 
 
-class FlakyStore(RedisStore):
-    unavailable = False
+class FlakyStore:
+    def __init__(self, limits):
+        self._limits = limits
+        self.unavailable = False
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         if self.unavailable:
             raise StoreUnavailableError("Redis is unavailable, says the test")
-        return await super().add_usage(service, usage_seconds)
+        return await self._limits.add_usage(service, usage_seconds)
 
 
 async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
@@ -174,7 +176,7 @@ async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavai
     limit = ClientRateLimit.model_validate({"requests": 4, "per": "1m"})
 
     redis = EmbeddedRedis(clock)
-    store = FlakyStore(redis, mesh="default")
+    store = FlakyStore(RedisStore(redis, mesh="default").limits)
     gateways = [SharedRateLimits(store, "gateway", clock.monotonic) for _ in range(2)]
     here, there = (RateLimiter(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
 

@@ -11,7 +11,7 @@ Events have a depth of their own, above all jobs. An awaited job counts as deepe
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshq.core.jobs.limits import get_depth
+from meshq.core.jobs.allowances import get_depth
 from meshq.core.protocol.message import Request
 from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, SMALL_BODY_BYTES
 from meshq_sidecar.inbound.delivery.message import Message

@@ -43,7 +43,7 @@ from meshq.core.protocol.message import ErrorReply, Record, Request, Response, i
 from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
-from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
+from meshq.core.traffic.message_size import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.calls.holder import ClaimFailedError, Hold, Holder, Origin
 from meshq.runtime.tasks import BackgroundTasks, wait_until_done

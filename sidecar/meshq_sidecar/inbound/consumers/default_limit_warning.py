@@ -8,7 +8,7 @@ import logging
 import math
 
 from meshq.core.diagnostics.findings import CONCURRENCY_ANNOTATION, CONCURRENCY_VARIABLE, suggest_concurrency
-from meshq.core.jobs.limits import find_allowances
+from meshq.core.jobs.allowances import find_allowances
 from meshq.core.traffic.admission import AdmissionReason
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.consumers.manager import DurableConsumers

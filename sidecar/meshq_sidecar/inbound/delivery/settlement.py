@@ -19,12 +19,12 @@ from meshq.core.protocol.declarations import MAX_EXTERNAL_REQUEUES, REPUBLISH_AF
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.wire import DecodeError
-from meshq.core.traffic.limits import shrink_to_fit
+from meshq.core.traffic.message_size import shrink_to_fit
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.interop.dead_letters import move_record_to_header
 from meshq.messaging.interop.deliveries import to_request
 from meshq.messaging.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_amqp_destination
-from meshq.messaging.jobs.history_writer import build_result_publication
+from meshq.messaging.jobs.callback_message import build_result_publication
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http.messages import HttpResponse
+from meshq.core.jobs.allowances import get_depth
 from meshq.core.jobs.labels import inherit_labels
-from meshq.core.jobs.limits import get_depth
 from meshq.core.jobs.record import JobState, derive_child_submission, is_same_run
 from meshq.core.names import parse_topic
 from meshq.core.protocol.call import JobOptions

@@ -24,7 +24,8 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Delivery, StoreUnavailableError
 from meshq.messaging.durable.dead_letters import decode_dead_letter
-from meshq.messaging.jobs.history_writer import build_check, build_result_publication
+from meshq.messaging.jobs.callback_message import build_result_publication
+from meshq.messaging.jobs.record_commands import build_check
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.jobs.callbacks import RETRY_INTERVAL_SECONDS
 from meshq_sidecar.inbound.jobs.results import get_result_ttl_ms, trace_result

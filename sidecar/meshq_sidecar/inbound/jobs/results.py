@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshq.core.delivery.blob_keys import BlobKind
-from meshq.core.delivery.idempotency import is_storable
+from meshq.core.delivery.retention import is_storable
 from meshq.core.http.streams import BodyStream
 from meshq.core.jobs.result_room import RESULT_OVERHEAD_BYTES, ResultClass, Room, classify_result
 from meshq.core.jobs.results import CANCELLED_REASON, Result, StoredResult, get_contentless_form

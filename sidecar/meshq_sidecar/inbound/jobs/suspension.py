@@ -35,7 +35,7 @@ from meshq.core.jobs.values import (
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import CarriedValues, Request
 from meshq.interfaces import StoreUnavailableError
-from meshq.messaging.jobs.history_writer import build_acceptance
+from meshq.messaging.jobs.record_commands import build_acceptance
 from meshq.messaging.jobs.wake import encode_copy
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve

@@ -69,17 +69,10 @@ from meshq.core.protocol.cause import parse_cause, truncate_middle
 from meshq.core.protocol.message import Request
 from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from meshq.interfaces import StoreDataError, StoreFullError, StoreUnavailableError
-from meshq.messaging.jobs.history_writer import (
-    CANCELLATION_CHECK_SECONDS,
-    MAX_UPDATES_PER_WRITE,
-    JobRef,
-    JobWriter,
-    build_check,
-    build_deferral,
-    cancel_children,
-    cancel_jobs,
-    get_due_ms,
-)
+from meshq.messaging.jobs.bulk import MAX_UPDATES_PER_WRITE, JobRef
+from meshq.messaging.jobs.cancellation import CANCELLATION_CHECK_SECONDS, cancel_children, cancel_jobs
+from meshq.messaging.jobs.history_writer import JobWriter
+from meshq.messaging.jobs.record_commands import build_check, build_deferral, get_due_ms
 from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH_SECONDS

@@ -25,7 +25,7 @@ from meshq.core.jobs.updates import KEY_TTL_MS, JobReply, Keep
 from meshq.core.protocol import dead_letters
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.interfaces import Store, StoreUnavailableError
-from meshq.messaging.jobs.history_writer import JobRef, update_jobs
+from meshq.messaging.jobs.bulk import JobRef, update_jobs
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext

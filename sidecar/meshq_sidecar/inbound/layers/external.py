@@ -10,7 +10,7 @@ from meshq.core.errors import Problem, ProblemError
 from meshq.core.http.messages import HttpResponse
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import Request
-from meshq.core.traffic.limits import response_too_large
+from meshq.core.traffic.message_size import response_too_large
 from meshq.interfaces import PublishOutcome
 from meshq.interfaces.format import Format
 from meshq_sidecar.inbound.context import InboundContext

@@ -11,7 +11,7 @@ from meshq.core.delivery.decisions import DEFERRAL_SECONDS, DropRequest, RetryAf
 from meshq.core.jobs.record import CANCELLED_BY_PURGE
 from meshq.core.jobs.updates import UNREADABLE_RECHECK_SECONDS
 from meshq.interfaces import StoreDataError, StoreUnavailableError
-from meshq.messaging.jobs.history_writer import cancel_job
+from meshq.messaging.jobs.cancellation import cancel_job
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.jobs.tracker import JobTracker

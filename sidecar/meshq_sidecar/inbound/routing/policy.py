@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 
 from meshq.core.errors import Code, Problem
-from meshq.core.jobs.limits import JobLimit
+from meshq.core.jobs.allowances import JobLimit
 from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, is_trusted_in, parse_topic, topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.capture import ServicePort

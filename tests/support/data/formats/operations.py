@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
-from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
-from meshq.core.jobs.limits import Allowance, AllowanceAction, JobLimit, find_allowances
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.retention import RetentionLimits
+from meshq.core.jobs.allowances import Allowance, AllowanceAction, JobLimit, find_allowances
 from meshq.core.jobs.output import OutputPosition
 from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.result_room import ResultClass

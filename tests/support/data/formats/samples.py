@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from meshq.broker.spool.disk import DiskSpool
+from meshq.core.jobs.allowances import JobLimit
 from meshq.core.jobs.delegations import Delegation
-from meshq.core.jobs.limits import JobLimit
 from meshq.core.jobs.output import OutputBatch
 from meshq.core.jobs.record import JobRecord, JobState
 from meshq.core.jobs.schedules import Schedule

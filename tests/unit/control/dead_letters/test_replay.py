@@ -10,7 +10,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
 from meshq.core.protocol.message import ErrorReply, Request, RequestReplyOptions, Response, StreamedBody
 from meshq.core.protocol.message_codec import decode, encode
-from meshq.core.traffic.limits import shrink_to_fit
+from meshq.core.traffic.message_size import shrink_to_fit
 from meshq.core.traffic.routing import Route
 from tests.support.dead_letters import DEAD_LETTERED_AT_MS, REQUEST, WORK_QUEUE, make_dead_letter, make_entry
 

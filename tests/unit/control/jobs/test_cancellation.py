@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshq.core.jobs.record import JobListing, JobQuery
-from meshq.store.client import RedisStore
+from meshq.store.jobs.search import RedisJobSearch
 from tests.support.harness import Harness, Pod
 
 ACME = {"Meshq-Label": "tenant=acme"}
@@ -37,16 +37,16 @@ def run_after_scan(
     monkeypatch: pytest.MonkeyPatch, is_due: Callable[[JobQuery], object], action: Callable[[], Awaitable[None]]
 ) -> None:
     """Run `action` once, between a scan of the history and the use of its result."""
-    list_jobs = RedisStore.list_jobs
+    list_jobs = RedisJobSearch.list_jobs
 
-    async def list_jobs_slowly(store: RedisStore, query: JobQuery, now_ms: int) -> JobListing:
+    async def list_jobs_slowly(store: RedisJobSearch, query: JobQuery, now_ms: int) -> JobListing:
         page = await list_jobs(store, query, now_ms)
         if is_due(query):
-            monkeypatch.setattr(RedisStore, "list_jobs", list_jobs)
+            monkeypatch.setattr(RedisJobSearch, "list_jobs", list_jobs)
             await action()
         return page
 
-    monkeypatch.setattr(RedisStore, "list_jobs", list_jobs_slowly)
+    monkeypatch.setattr(RedisJobSearch, "list_jobs", list_jobs_slowly)
 
 
 async def test_descendants_of_a_job_that_finishes_after_the_preview_are_cancelled(harness: Harness) -> None:

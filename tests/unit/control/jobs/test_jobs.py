@@ -10,7 +10,7 @@ import pytest
 
 from meshq.control.api.authorization import ApiAccessRules
 from meshq.control.jobs.history import TRIM_INTERVAL_SECONDS
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.updates import ARRIVAL_MS, Accept, Report
 from tests.support.harness import Harness
@@ -246,7 +246,7 @@ async def test_operator_finds_and_cancels_a_call_that_it_sent_and_that_no_instan
 async def test_cancellation_by_filter_covers_all_pages_but_no_job_created_after_its_preview(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.messaging.jobs.history_writer.MAX_JOBS_PER_PAGE", 1)
+    monkeypatch.setattr("meshq.messaging.jobs.bulk.MAX_JOBS_PER_PAGE", 1)
     await add_job(harness, "a", age_ms=9)
     await add_job(harness, "bbbb", age_ms=5, lease_until_ms=harness.now_ms + 60_000, **RUNNING)
     await add_job(harness, "c", age_ms=9, **SUCCEEDED)

@@ -9,7 +9,7 @@ import pytest
 
 from meshq.control.api.authorization import ApiAccessRules
 from meshq.control.jobs import stats as job_stats
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobRecord, JobState
 from meshq.core.jobs.stats import JobStats, StatsByPattern, sample_job
 from meshq.core.jobs.updates import Accept, Report

@@ -9,9 +9,9 @@ from meshq.core.jobs.record import JobQuery, JobRecord, JobState
 from meshq.core.jobs.updates import Cancel, Defer, Report
 from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import StoreUnavailableError
-from meshq.messaging.jobs.history_writer import build_deferral
+from meshq.messaging.jobs.record_commands import build_deferral
 from meshq.scaling.signals import get_gauge_values
-from meshq.store.client import RedisStore
+from meshq.store.jobs.records import RedisJobStore
 from tests.support.harness import Harness, Pod
 
 
@@ -172,17 +172,17 @@ async def test_children_are_cancelled_without_an_instance_of_their_parent_despit
 
     for parent_id in parent_ids:
         await shop.api(f"DELETE /v1/jobs/{parent_id}")
-    get_job = RedisStore.get_job
+    get_job = RedisJobStore.get_job
 
     failures = {parent_ids[0]: math.inf, parent_ids[1]: 1}
 
-    async def get_job_or_fail(store: RedisStore, service: str, caller: str, job_id: str) -> JobRecord | None:
+    async def get_job_or_fail(store: RedisJobStore, service: str, caller: str, job_id: str) -> JobRecord | None:
         if failures.get(job_id):
             failures[job_id] -= 1
             raise StoreUnavailableError("WRONGTYPE")
         return await get_job(store, service, caller, job_id)
 
-    monkeypatch.setattr(RedisStore, "get_job", get_job_or_fail)
+    monkeypatch.setattr(RedisJobStore, "get_job", get_job_or_fail)
     await asyncio.sleep(5)
     assert (await harness.control(f"GET /v1/jobs/{child_id}")).json()["state"] == "cancelled"
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
-from meshq.core.traffic.limits import MAX_BATCH_BYTES, shrink_to_fit, split_into_batches
+from meshq.core.traffic.message_size import MAX_BATCH_BYTES, shrink_to_fit, split_into_batches
 from meshq.runtime.batcher import BatchedOperation
 from meshq.runtime.tasks import BackgroundTasks
 from tests.support.harness import Harness, Pod

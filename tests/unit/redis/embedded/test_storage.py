@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.delivery.idempotency import DAY_SECONDS, IdempotencyKey
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.retention import DAY_SECONDS
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Accept, Cancel, Report
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshq import Context, Service
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.output import MAX_OUTPUT_BYTES
 from tests.support.harness import Harness, Pod, Response
 

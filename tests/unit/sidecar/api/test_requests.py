@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
 from meshq.core.jobs.updates import Report
 from meshq_sidecar.api.jobs import sent_jobs

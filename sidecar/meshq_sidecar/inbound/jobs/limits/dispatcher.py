@@ -14,13 +14,13 @@ from secrets import token_hex
 
 from msgspec.structs import replace
 
+from meshq.core.jobs.allowances import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction, Refusal
 from meshq.core.jobs.levels import WAKE_PRIORITY
-from meshq.core.jobs.limits import RECHECK_MS, SLOT_DESCRIPTION, AllowanceAction, Refusal
 from meshq.core.jobs.updates import JobUpdate
 from meshq.core.protocol.topology import parse_queue_name
 from meshq.core.registry.load_reports import HeldBacklog
 from meshq.interfaces import StoreUnavailableError
-from meshq.messaging.jobs.history_writer import MAX_UPDATES_PER_WRITE
+from meshq.messaging.jobs.bulk import MAX_UPDATES_PER_WRITE
 from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Serve

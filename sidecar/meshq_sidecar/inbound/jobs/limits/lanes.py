@@ -10,7 +10,7 @@ from itertools import batched, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
-from meshq.core.jobs.limits import (
+from meshq.core.jobs.allowances import (
     Allowance,
     JobLimit,
     Label,

@@ -1,6 +1,6 @@
 """Starts a job only within the route policy's `limits`, and otherwise moves it to the held queue.
 
-All instances share these rate and concurrency limits through the store (see `meshq.core.jobs.limits`):
+All instances share these rate and concurrency limits through the store (see `meshq.core.jobs.allowances`):
 
 - An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
 - A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it, in Redis
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
 from meshq.core.http.messages import RequestFailure
-from meshq.core.jobs.limits import (
+from meshq.core.jobs.allowances import (
     BELOW_ALL_DEPTHS,
     PERMIT_LEASE_MS,
     SLOT_DESCRIPTION,

@@ -15,14 +15,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from meshq.core.jobs.allowances import get_depth
 from meshq.core.jobs.levels import get_plain_priority
-from meshq.core.jobs.limits import get_depth
 from meshq.core.jobs.updates import Read
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery, StoreUnavailableError
-from meshq.messaging.jobs.history_writer import build_deferral
+from meshq.messaging.jobs.record_commands import build_deferral
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.decode import DecodedRequest, build_message, decode_or_settle

@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import NamedTuple, cast
 
-from meshq.core.jobs.limits import Allowance, Label
+from meshq.core.jobs.allowances import Allowance, Label
 from meshq_sidecar.inbound.jobs.limits.ticket_tree import Node, get_ticket
 
 PRECEDENCE_TURNS = 2

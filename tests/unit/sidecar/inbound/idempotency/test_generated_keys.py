@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"

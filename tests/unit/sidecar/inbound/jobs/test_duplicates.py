@@ -8,7 +8,7 @@ from contextlib import nullcontext
 import pytest
 
 from meshq import Context, Service
-from meshq.core.delivery.idempotency import DAY_SECONDS, RetentionLimits
+from meshq.core.delivery.retention import DAY_SECONDS, RetentionLimits
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshq.control.jobs.history import TRIM_INTERVAL_SECONDS
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from tests.support.harness import Harness
 
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from meshq.core.jobs.limits import AllowanceAction, JobLimit, find_allowances
+from meshq.core.jobs.allowances import AllowanceAction, JobLimit, find_allowances
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq import Service
-from meshq.core.jobs.limits import PERMIT_LEASE_MS
+from meshq.core.jobs.allowances import PERMIT_LEASE_MS
 from tests.support.harness import Harness, Pod
 
 WORK = "meshq.orders.v1.work"

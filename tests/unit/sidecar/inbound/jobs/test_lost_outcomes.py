@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.jobs.limits import PERMIT_LEASE_MS
+from meshq.core.jobs.allowances import PERMIT_LEASE_MS
 from meshq_sidecar.outbound import lost_outcomes
 from tests.support.harness import Harness
 

@@ -7,7 +7,7 @@ import pytest
 from fastapi import Response
 
 from meshq import Context, MeshError, Service
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.protocol.message_codec import NEWER_WIRE_VERSIONS, decode, encode
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod

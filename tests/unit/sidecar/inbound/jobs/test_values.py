@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobQuery
 from meshq.core.jobs.values import MAX_VALUES_BYTES
 from meshq.core.protocol.message import CarriedValues, Request
