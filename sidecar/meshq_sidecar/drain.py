@@ -23,9 +23,9 @@ from meshq.core.http.messages import HttpResponse, SplitHeaders, json_response
 from meshq.core.parsing.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
-from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.app_io.sdk_links import LinkPool
+from meshq_sidecar.inbound.delivery.call import InboundCall
 from meshq_sidecar.inbound.receiver import Receiver
-from meshq_sidecar.inbound.sdk_links import LinkPool
 from meshq_sidecar.membership.health import AppHealthMonitor
 
 logger = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class DrainController:
         )
 
     def _needs_app(self, calls: set[InboundCall]) -> bool:
-        has_jobs_or_events = bool(self._receiver.admission.list_running())
+        has_jobs_or_events = bool(self._receiver.admission.job_line.list_running())
         return has_jobs_or_events or self._links.has_open_requests or self._receiver.is_any_new(calls, NEW_CALL_SECONDS)
 
     async def wait_for_hooks(self, timeout_seconds: float) -> None:

@@ -15,8 +15,8 @@ from meshq.core.protocol import topology
 from meshq.redis.embedded.functions import FunctionLibrary
 from meshq.redis.library import build_library
 from meshq.redis.store_prelude import build_job_script
-from meshq_sidecar.inbound.admission.controller import Admission, Slot
-from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve, Slot
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 from tests.simulation import invariants
 from tests.simulation.invariants import Check
@@ -261,7 +261,7 @@ PLANTED_BUGS = {
     "limits are ignored": PlantedBug(
         invariants.tenant_concurrency_holds,
         Scenario.parse(seed=0, options="jobs,tenant-concurrency"),
-        f"{INBOUND}.jobs.limits.layer.JobLimiter.enforce",
+        f"{INBOUND}.jobs.limits.limiter.JobLimiter.enforce",
         _skip_layer,
     ),
     "waiters are not notified": PlantedBug(
@@ -285,8 +285,8 @@ PLANTED_BUGS = {
     "jobs run one at a time": PlantedBug(
         invariants.free_capacity_is_used,
         Scenario.parse(seed=0, options="jobs,slow"),
-        f"{INBOUND}.admission.controller.Admission._may_grant",
-        lambda admission: not admission.slots.in_flight,
+        f"{INBOUND}.admission.job_line.JobLine._may_grant",
+        lambda line, _: not line.running,
     ),
     "outliers are not ejected": PlantedBug(
         invariants.broken_instance_is_ejected,
@@ -309,7 +309,7 @@ PLANTED_BUGS = {
     "overdue job is abandoned": PlantedBug(
         invariants.work_is_not_cut_short,
         Scenario.parse(seed=0, options="jobs,overdue"),
-        f"{INBOUND}.app_client.AppClient._on_overdue",
+        f"{INBOUND}.app_io.app_client.AppClient._on_overdue",
         lambda *_: 0,
     ),
     "abandoned call keeps running": PlantedBug(
@@ -339,7 +339,7 @@ PLANTED_BUGS = {
     "sidecars ignore the purge watermark": PlantedBug(
         invariants.purge_prevents_retries,
         Scenario.parse(seed=2, options="events,retry,purge"),
-        f"{INBOUND}.layers.purge._get_cutoff_ms",
+        f"{INBOUND}.layers.purge.Purges._get_cutoff_ms",
         lambda *_: None,
     ),
     "overflow is not reported": PlantedBug(
@@ -399,7 +399,7 @@ PLANTED_BUGS = {
     "event overtakes a forwarded one": PlantedBug(
         invariants.key_order_holds_across_filters,
         Scenario.parse(seed=1, options="events,filters,ordered"),
-        f"{INBOUND}.ordering.forwarded_keys.record",
+        f"{INBOUND}.events.forwarded_keys.ForwardedKeys.record",
         _skip,
     ),
     "deleted instance keeps its load report": _plant_in_lua(

@@ -380,7 +380,7 @@ async def stop_during_attempt(pod: Pod, first_to_stop: str) -> None:
 async def test_interrupted_job_uses_no_attempt_and_is_dead_lettered_in_the_end(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, first_to_stop: str, is_ordered: bool
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.jobs.tracker.MAX_INTERRUPTIONS", 3)
+    monkeypatch.setattr("meshq_sidecar.inbound.jobs.crashes.MAX_INTERRUPTIONS", 3)
     settings = {"MESHQ_DRAIN_TIMEOUT": "2s", "MESHQ_RETRY": "2:1s", "MESHQ_ORDERED": "1"}
     pods = [await harness.start("orders", **settings)]
     await (await harness.start_client("checkout")).send("orders", headers={"Meshq-Key": "k"} if is_ordered else {})

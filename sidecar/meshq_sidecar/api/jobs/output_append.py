@@ -64,7 +64,7 @@ async def _append(
 ) -> HttpResponse:
     if not receiver.awaits_response(message_id):
         return not_processing_response(message_id)
-    job = receiver.jobs.find_running(message_id)
+    job = receiver.jobs.leases.find_running(message_id)
     if job is None or job.lease_report is None or not entries:
         return HttpResponse(204, headers=[])
     message = job.message

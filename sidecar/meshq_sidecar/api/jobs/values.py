@@ -78,7 +78,7 @@ async def load_values(values: JobValues, job_id: str) -> HttpResponse:
 
 
 async def put_value(receiver: Receiver, job_id: str, name: str, text: str) -> HttpResponse:
-    values = receiver.job_values
+    values = receiver.jobs.values
     if (running := values.find_running(job_id)) is not None:
         status = await values.save(running, name, text)
     elif isinstance(job := await _find_unfinished(values, job_id), HttpResponse):

@@ -1,1 +1,1 @@
-"""Decides which messages this instance fetches and starts. `controller` combines the limits in the other modules."""
+"""Decides which messages this instance fetches and starts. Start with `controller`."""

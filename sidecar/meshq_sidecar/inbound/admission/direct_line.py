@@ -15,8 +15,8 @@ from meshq.core.errors import Problem
 from meshq.core.traffic.overload import OverloadDetector, is_patient
 from meshq.interfaces import Clock
 from meshq.runtime.tasks import noop, resolve_future
-from meshq_sidecar.inbound.admission.call_line import Place
 from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.delivery.place import Place
 
 
 class DirectPlace:

@@ -9,15 +9,12 @@ Events have a depth of their own, above all jobs. An awaited job counts as deepe
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from meshq.core.jobs.allowances import get_depth
 from meshq.core.protocol.message import Request
 from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, SMALL_BODY_BYTES
-from meshq_sidecar.inbound.delivery.message import Message
-
-if TYPE_CHECKING:
-    from meshq_sidecar.inbound.admission.controller import Slot
+from meshq_sidecar.inbound.delivery.message import Message, Slot
 
 _EVENT_DEPTH = -1
 _WHOLE_SHARE = 1 << 32

@@ -8,7 +8,7 @@ import asyncio
 import math
 from operator import attrgetter
 
-from meshq_sidecar.inbound.admission.call_line import Place
+from meshq_sidecar.inbound.delivery.place import Place
 
 MAX_OFFERED_CALLS = 128
 """The size of the largest offer."""

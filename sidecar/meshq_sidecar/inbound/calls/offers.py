@@ -24,8 +24,9 @@ from meshq.core.protocol.frames import SPARE_PRIORITY
 from meshq.interfaces import BrokerState, Clock
 from meshq.messaging.calls.holder import Holder
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.inbound.admission.call_line import MAX_UNUSED_SECONDS, CallLine, Place
+from meshq_sidecar.inbound.admission.call_line import CallLine
 from meshq_sidecar.inbound.calls.offer_window import OfferWindow
+from meshq_sidecar.inbound.delivery.place import MAX_UNUSED_SECONDS, Place
 
 MAX_WAITING_CALLERS = 10_000
 SPARE_POLL_SECONDS = 0.05

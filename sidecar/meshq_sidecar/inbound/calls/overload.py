@@ -11,17 +11,18 @@ import math
 from meshq.core.delivery.decisions import CallDecision
 from meshq.core.http.messages import HttpResponse
 from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_at_deadline
-from meshq_sidecar.inbound.calls.call import InboundCall
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import Clock
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.delivery.call import InboundCall
 from meshq_sidecar.inbound.delivery.message import Message
 
 
 class InboundOverload:
     """Watches for calls that give up because they have started late."""
 
-    def __init__(self, context: InboundContext) -> None:
-        self._context = context
-        self._clock = context.clock
+    def __init__(self, *, clock: Clock, admission: Admission) -> None:
+        self._admission = admission
+        self._clock = clock
         self._detector = OverloadDetector()
         self._serving_since = math.inf
         """A monotonic time. Older calls have waited for a start or a restart, which is not an overload."""
@@ -42,7 +43,7 @@ class InboundOverload:
         return None if seconds is None else round(1000 * seconds)
 
     def record_outcome(self, call: InboundCall, message: Message, decision: CallDecision, *, was_queued: bool) -> None:
-        timeout = _measure_timeout(self._context, message, decision)
+        timeout = _measure_timeout(self._clock, message, decision)
         if timeout is None:
             if was_queued:
                 self._detector.record_response()
@@ -51,24 +52,24 @@ class InboundOverload:
         made_at = now - (self._clock.mesh_ms() - (message.request.call.sent_ms or 0)) / 1000
         started_at = now if call.started_at is None else call.started_at
         if has_started_late(started_at - message.received_at, timeout):
-            self._context.admission.call_line.shorten_lookahead()
+            self._admission.call_line.shorten_lookahead()
         if was_queued and made_at >= self._serving_since and has_started_late(started_at - made_at, timeout):
             self._detector.record_timeout(timeout, now)
 
 
-def _measure_timeout(context: InboundContext, message: Message, outcome: CallDecision) -> float | None:
+def _measure_timeout(clock: Clock, message: Message, outcome: CallDecision) -> float | None:
     """Return a call's age in seconds when it timed out or lost its caller, if it did before its response began."""
     call = message.call
     request = message.request
     assert call is not None
     if request.call.sent_ms is None:
         return None
-    seconds = max(0, context.clock.mesh_ms() - request.call.sent_ms) / 1000
+    seconds = max(0, clock.mesh_ms() - request.call.sent_ms) / 1000
     if call.cancelled_at is not None and not call.is_streaming:
         return max(0.0, seconds - (asyncio.get_running_loop().time() - call.cancelled_at))
     if isinstance(outcome, HttpResponse) and outcome.effective_status < 500:
         return None
     if request.deadline_ms is None and call.started_at is not None:  # its timeout has limited only its wait
         return None
-    remaining_ms = context.get_remaining_ms(request, message.received_at)
+    remaining_ms = message.get_remaining_ms(clock)
     return seconds if remaining_ms is not None and is_at_deadline(seconds, remaining_ms / 1000) else None

@@ -6,5 +6,5 @@
     results.py   ResultConsumer    How the results of this service's own jobs become callbacks
 
 `admission.prefetch.PrefetchPlan` decides how many messages each consumer fetches. Ordered queues have their own
-consumer, in `ordering.consumer`. `service_queues` declares this service's queues.
+consumer, in `consumers.ordered_consumer`. `service_queues` declares this service's queues.
 """

@@ -10,10 +10,13 @@ import math
 from meshq.core.diagnostics.findings import CONCURRENCY_ANNOTATION, CONCURRENCY_VARIABLE, suggest_concurrency
 from meshq.core.jobs.allowances import find_allowances
 from meshq.core.traffic.admission import AdmissionReason
-from meshq_sidecar.inbound.admission.controller import Slot
+from meshq.interfaces import Broker, Clock
+from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.consumers.manager import DurableConsumers
-from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.delivery.message import Slot
 from meshq_sidecar.inbound.jobs.limits.election import DispatcherElection
+from meshq_sidecar.inbound.routing.policy import InboundPolicy
 
 logger = logging.getLogger(__name__)
 
@@ -27,14 +30,21 @@ class DefaultLimitWarning:
 
     def __init__(
         self,
-        context: InboundContext,
         consumers: DurableConsumers,
         dispatcher: DispatcherElection,
         *,
         is_in_kubernetes: bool,
+        broker: Broker,
+        clock: Clock,
+        policy: InboundPolicy,
+        admission: Admission,
+        tasks: BackgroundTasks,
     ) -> None:
-        self._context = context
-        self._admission = context.admission
+        self._broker = broker
+        self._clock = clock
+        self._policy = policy
+        self._tasks = tasks
+        self._admission = admission
         self._consumers = consumers
         self._dispatcher = dispatcher
         self._setting = CONCURRENCY_ANNOTATION if is_in_kubernetes else CONCURRENCY_VARIABLE
@@ -42,12 +52,12 @@ class DefaultLimitWarning:
         self._next_log_at = -math.inf
         self.is_active = False
         """Whether the default limit is delaying work now."""
-        context.admission.on_change(self._on_admission_change)
+        admission.on_change(self._on_admission_change)
 
     def _on_admission_change(self) -> None:
         if not self._is_watching and self._admission.is_at_default_limit:
             self._is_watching = True
-            self._context.tasks.start(self._watch(), "check the default limit")
+            self._tasks.start(self._watch(), "check the default limit")
 
     async def _watch(self) -> None:
         try:
@@ -67,35 +77,35 @@ class DefaultLimitWarning:
             return False
         if self._dispatcher.measure_backlogs():
             return True
-        if any(self._has_used_up_route_limit(slot) for slot in self._admission.list_running()):
+        if any(self._has_used_up_route_limit(slot) for slot in self._admission.job_line.list_running()):
             return False
-        if self._admission.has_waiting_messages:
+        if self._admission.job_line.has_waiting_messages:
             return True
-        return any(stats.ready for stats in await self._context.broker.stats(self._consumers.list_shared_queues()))
+        return any(stats.ready for stats in await self._broker.stats(self._consumers.list_shared_queues()))
 
     def _has_used_up_route_limit(self, slot: Slot) -> bool:
         """Return whether a rate or concurrency limit would hold back another job like this running one.
 
         A queued job meets those limits only once it has a slot, so the running jobs must stand for it.
         """
-        policy = self._context.policy
+        policy = self._policy
         request = slot.message.request
         allowances = (
             find_allowances(policy.limits, request.target, request.durable_options.labels) if request.is_job else []
         )
-        running_ms = 1000 * (self._context.clock.monotonic() - slot.started_at)
-        service_slots = self._admission.job_limit * len(policy.list_ready_instances())
+        running_ms = 1000 * (self._clock.monotonic() - slot.started_at)
+        service_slots = self._admission.get_limits().jobs * len(policy.list_ready_instances())
         return any(
             each.interval_ms > running_ms if each.is_rate else each.concurrency <= service_slots for each in allowances
         )
 
     def _log(self) -> None:
-        now = self._context.clock.monotonic()
+        now = self._clock.monotonic()
         if now < self._next_log_at:
             return
         self._next_log_at = now + REPEAT_SECONDS
         logger.warning(
             "jobs or events are waiting, because the app has not declared its concurrency and gets only %d at a time. %s",
-            self._admission.job_limit,
+            self._admission.get_limits().jobs,
             suggest_concurrency(self._setting),
         )

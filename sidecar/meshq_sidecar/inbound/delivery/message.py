@@ -4,14 +4,15 @@ A layer is middleware around a `Serve` function. `stacks` lists the layers in or
 """
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container
+from typing import Self
 
 from msgspec import Struct
 
-from meshq.core.delivery.decisions import CallDecision, Completion, DurableDecision
+from meshq.core.delivery.decisions import CallDecision, Completion, DurableDecision, get_remaining_ms
 from meshq.core.http.messages import HttpResponse, RequestFailure
 from meshq.core.http.streams import BodyStream
-from meshq.core.jobs.child_waits import ChildWaits
+from meshq.core.jobs.child_waits import ChildWaits, sum_child_waits
 from meshq.core.jobs.keys import KeySuccess
 from meshq.core.jobs.results import Result, StoredResult
 from meshq.core.protocol.blobs import BlobRef
@@ -19,13 +20,10 @@ from meshq.core.protocol.message import Arrival, Request
 from meshq.core.selectors import Selector
 from meshq.interfaces import Clock
 from meshq.messaging.handler import Handler
-from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.delivery.call import InboundCall
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.identity import SenderIdentity
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
-
-if TYPE_CHECKING:
-    from meshq_sidecar.inbound.admission.controller import Slot
 
 
 class Message(Struct, frozen=True, kw_only=True):
@@ -68,6 +66,11 @@ class Message(Struct, frozen=True, kw_only=True):
         """Whether the message is a job that can be suspended. An ordered one would block its partition."""
         return self.source.holds_jobs and bool(self.reply_to) and not self.source.ordered
 
+    def get_remaining_ms(self, clock: Clock) -> int | None:
+        """Return the time until the request's deadline, or None if it has none."""
+        waited_ms = int((clock.monotonic() - self.received_at) * 1000)
+        return get_remaining_ms(self.request, clock.mesh_ms(), clock.is_synchronized, waited_ms)
+
     def get_arrival(self, clock: Clock) -> Arrival | None:
         """Return a durable message's earliest known arrival at its present queue, or None without a reliable time."""
         queue = self.handle.delivery.queue
@@ -77,6 +80,57 @@ class Message(Struct, frozen=True, kw_only=True):
         if not clock.is_synchronized:
             return None
         return Arrival(queue=queue, at_ms=clock.mesh_ms() - int((clock.monotonic() - self.received_at) * 1000))
+
+
+class Slot:
+    """A durable message's place in `JobLine` and then at the app, for one `with` block."""
+
+    __slots__ = (
+        "_release",
+        "awaited_ids",
+        "child_waits",
+        "is_granted",
+        "is_reacting",
+        "kind",
+        "message",
+        "on_release",
+        "outcome",
+        "started_at",
+        "timeout",
+        "waiter",
+    )
+
+    def __init__(self, release: Callable[[Slot], None], message: Message, timeout: float, kind: str) -> None:
+        self._release = release
+        self.message = message
+        self.timeout = timeout
+        """The configured timeout, or else `LONG_JOB_SECONDS`."""
+        self.kind = kind
+        """The route or subscription for which the default limit counts the message."""
+        self.waiter: asyncio.Future[None] | None = None
+        """If the message has to wait: resolved when the slot is granted or refused."""
+        self.is_granted = False
+        self.started_at = 0.0
+        self.outcome: HttpResponse | RequestFailure | None = None
+        """The app's response or failure. The layer `admit` sets it, and `Admission.release` learns from it."""
+        self.awaited_ids: Container[str] = ()
+        """The jobs that the handler waits for whenever it is parked."""
+        self.child_waits: ChildWaits = ()
+        """When the message was parked, excluding its present wait."""
+        self.is_reacting = False
+        """Whether the handler has just resumed for one job's outcome, while it still awaits other jobs."""
+        self.on_release: Callable[[], None] | None = None
+
+    @property
+    def working_since(self) -> float:
+        """The monotonic time of the start, postponed by the time for which the job was parked."""
+        return self.started_at + sum_child_waits(self.child_waits)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._release(self)
 
 
 class Attempt(Struct):

@@ -31,7 +31,7 @@ from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.delivery.message import Attempt, Message
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
 from meshq_sidecar.inbound.delivery.version_skew import build_deferral_publication
-from meshq_sidecar.inbound.telemetry.load_counters import RepublishMeter
+from meshq_sidecar.inbound.load_counters import RepublishMeter
 
 logger = logging.getLogger(__name__)
 

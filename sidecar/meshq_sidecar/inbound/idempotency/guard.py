@@ -53,10 +53,11 @@ from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import (
     Clock,
     Delivery,
+    IdempotencyStore,
+    JobStore,
     KeyLookup,
     KeyState,
     Metrics,
-    Store,
     StoreUnavailableError,
 )
 from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future, run_with_timeout
@@ -117,11 +118,11 @@ class KeyWrite(Struct, frozen=True, kw_only=True):
     response: bytes = b""
     retry_state: str = ""
 
-    async def apply(self, store: Store) -> None:
+    async def apply(self, key_store: IdempotencyStore) -> None:
         if self.status is None:
-            await store.idempotency.release_key(self.key, self.owner, self.retry_state)
+            await key_store.release_key(self.key, self.owner, self.retry_state)
         else:
-            await store.idempotency.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
+            await key_store.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
 
 
 class LeaseAcquired(NamedTuple):
@@ -163,9 +164,18 @@ class IdempotencyGuard:
     """
 
     def __init__(
-        self, store: Store, job_keys: JobKeys, clock: Clock, metrics: Metrics, *, served_by: str, lease_seconds: float
+        self,
+        key_store: IdempotencyStore,
+        job_store: JobStore,
+        job_keys: JobKeys,
+        clock: Clock,
+        metrics: Metrics,
+        *,
+        served_by: str,
+        lease_seconds: float,
     ) -> None:
-        self._store = store
+        self._key_store = key_store
+        self._job_store = job_store
         self._clock = clock
         self.job_keys = job_keys
         self._metrics = metrics
@@ -265,7 +275,7 @@ class IdempotencyGuard:
         return result
 
     async def _find_job_result(self, token: LeaseToken) -> StoredResponse | None:
-        success = await self._store.jobs.get_key_success(token.caller, token.key)
+        success = await self._job_store.get_key_success(token.caller, token.key)
         result = await self.job_keys.read_shared_result(token.key, token.caller, success, token.credentials_hash)
         return None if result is None else StoredResponse.from_message(result)
 
@@ -339,13 +349,13 @@ class IdempotencyGuard:
 
     async def _poll_key(self, token: LeaseToken, lease_seconds: float) -> KeyLookup:
         """Try to acquire a key. That of a nested call can also be complete because an earlier attempt has sent a job."""
-        acquiring = self._store.idempotency.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
+        acquiring = self._key_store.acquire_key(token.key, token.owner, lease_seconds, STALE_LEASE_SECONDS)
         if token.is_durable or not token.key.origin:
             return await acquiring
-        lookup, success = await asyncio.gather(acquiring, self._store.jobs.get_key_success(token.caller, token.key))
+        lookup, success = await asyncio.gather(acquiring, self._job_store.get_key_success(token.caller, token.key))
         if lookup.state is not KeyState.NEW or success is None or success.expires_ms <= self._clock.mesh_ms():
             return lookup
-        await self._store.idempotency.release_key(token.key, token.owner)
+        await self._key_store.release_key(token.key, token.owner)
         return KeyLookup(KeyState.NOT_STORED, status=success.status)
 
     def _should_give_up(
@@ -419,7 +429,7 @@ class IdempotencyGuard:
         if token not in self._active_leases:  # settled in the meantime; renewing would acquire the key again
             return True
         try:
-            lookup = await self._store.idempotency.acquire_key(token.key, token.owner, self._lease_seconds)
+            lookup = await self._key_store.acquire_key(token.key, token.owner, self._lease_seconds)
         except StoreUnavailableError:
             return False
         # Acquiring the key again as the same owner renews the lease. NEW means that this owner holds it.
@@ -481,7 +491,7 @@ class IdempotencyGuard:
     async def _try_write(self, write: KeyWrite) -> bool:
         """Return False if the write should be retried."""
         try:
-            await write.apply(self._store)
+            await write.apply(self._key_store)
         except StoreUnavailableError:
             return False
         except Exception:  # a retry would fail too

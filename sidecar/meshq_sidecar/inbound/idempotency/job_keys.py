@@ -9,8 +9,8 @@ from meshq.core.jobs.record import BODIES_BY_FORM, JobRecord, JobState
 from meshq.core.jobs.results import decode_result, rebuild_result
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import Clock, KeyLookup, Store
-from meshq_sidecar.inbound.redis_outages.tracker import OutageTracker
+from meshq.interfaces import Clock, IdempotencyStore, JobStore, KeyLookup
+from meshq_sidecar.inbound.redis_outages.outage_tracker import OutageTracker
 
 
 class JobOutcome(NamedTuple):
@@ -23,13 +23,14 @@ class JobOutcome(NamedTuple):
 class JobKeys:
     """Reads the job histories for a key. `caller` is the key's sender. Methods raise `StoreUnavailableError`."""
 
-    def __init__(self, store: Store, clock: Clock, outages: OutageTracker) -> None:
+    def __init__(self, key_store: IdempotencyStore, job_store: JobStore, clock: Clock, outages: OutageTracker) -> None:
         self._outages = outages
-        self._store = store
+        self._key_store = key_store
+        self._job_store = job_store
         self._clock = clock
 
     async def read_outcome(self, service: str, caller: str, job_id: str) -> JobOutcome:
-        record, encoded = await self._store.jobs.get_result(service, caller, job_id)
+        record, encoded = await self._job_store.get_result(service, caller, job_id)
         if record is None or record.state != JobState.SUCCEEDED:
             return JobOutcome(record, result=None)
         if encoded is None:
@@ -50,7 +51,7 @@ class JobKeys:
 
     async def try_end_abandoned_claim(self, key: IdempotencyKey, caller: str, claim: KeyLookup) -> bool:
         """End another job's claim unless that job is using it, and return whether the key may have changed."""
-        record = await self._store.jobs.get_job(key.service, caller, claim.owner.removeprefix(CLAIM_PREFIX))
+        record = await self._job_store.get_job(key.service, caller, claim.owner.removeprefix(CLAIM_PREFIX))
         now_ms = self._clock.mesh_ms()
         if is_claim_active(record, claim.expires_at_ms, now_ms, may_lack_reports=self._outages.may_lack_reports):
             return False
@@ -59,9 +60,9 @@ class JobKeys:
 
     async def end_claim(self, key: IdempotencyKey, caller: str, owner: str, expires_at_ms: int = 0) -> None:
         """Complete a claimed key for the rest of its lifetime if a job has succeeded with it, and otherwise release it."""
-        success = await self._store.jobs.get_key_success(caller, key)
+        success = await self._job_store.get_key_success(caller, key)
         remaining_ms = 0 if success is None else success.expires_ms - self._clock.mesh_ms()
         if success is not None and remaining_ms > 0:
-            await self._store.idempotency.complete_key(key, owner, b"", success.status, remaining_ms / 1000)
+            await self._key_store.complete_key(key, owner, b"", success.status, remaining_ms / 1000)
         else:
-            await self._store.idempotency.release_key(key, owner, expires_at_ms=expires_at_ms)
+            await self._key_store.release_key(key, owner, expires_at_ms=expires_at_ms)

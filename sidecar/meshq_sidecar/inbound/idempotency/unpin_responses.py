@@ -9,22 +9,24 @@ from contextlib import suppress
 from meshq.core.delivery.decisions import Completion
 from meshq.core.delivery.idempotency import find_succeeded_origin
 from meshq.core.http.messages import HttpResponse
-from meshq.interfaces import Store, StoreUnavailableError
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import IdempotencyStore, StoreUnavailableError
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 
 
-async def unpin_responses(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+async def unpin_responses(
+    key_store: IdempotencyStore, service: str, tasks: BackgroundTasks, inner: Serve, message: Message
+) -> Attempt:
     attempt = await inner(message)
     decision = attempt.app_decision
     response = decision.response if isinstance(decision, Completion) else decision
     if isinstance(response, HttpResponse):
-        origin = find_succeeded_origin(context.identity.service, message.request, response)
+        origin = find_succeeded_origin(service, message.request, response)
         if origin:
-            context.tasks.start(_try_unpin(context.store, origin), "unpin stored responses")
+            tasks.start(_try_unpin(key_store, origin), "unpin stored responses")
     return attempt
 
 
-async def _try_unpin(store: Store, origin: str) -> None:
+async def _try_unpin(store: IdempotencyStore, origin: str) -> None:
     with suppress(StoreUnavailableError):  # the responses then stay pinned until they expire
-        await store.idempotency.unpin_responses(origin)
+        await store.unpin_responses(origin)

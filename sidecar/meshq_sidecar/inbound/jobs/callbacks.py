@@ -20,10 +20,11 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import callbacks_queue
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, Metrics, StoreUnavailableError
+from meshq.messaging.jobs.signing_keys import SigningKeys
 from meshq.runtime.tasks import run_with_timeout
-from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message
+from meshq_sidecar.inbound.routing.other_instances import Siblings
 
 logger = logging.getLogger(__name__)
 
@@ -31,17 +32,32 @@ RETRY_INTERVAL_SECONDS = 1.0
 FIRST_RECORD_POLL_SECONDS = 0.005
 
 
-async def forward_callback(context: InboundContext, message: Message) -> Attempt:
+async def forward_callback(service: str, message: Message) -> Attempt:
     """Move a replayed callback to the callbacks queue. Waiting for the app here would occupy the results' prefetch."""
-    return Attempt(message.request, Forward(queue=callbacks_queue(context.identity.service)))
+    return Attempt(message.request, Forward(queue=callbacks_queue(service)))
 
 
 class CallbackBuilder:
     """Verifies that a result is authentic, and builds the request that posts it to the app."""
 
-    def __init__(self, context: InboundContext) -> None:
-        self._context = context
-        self._service = context.identity.service
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        metrics: Metrics,
+        signing_keys: SigningKeys,
+        job_store: JobStore,
+        service: str,
+        verifies_callers: bool,
+        siblings: Siblings,
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._signing_keys = signing_keys
+        self._job_store = job_store
+        self._verifies_callers = verifies_callers
+        self._siblings = siblings
+        self._service = service
         self._key_wait_revision: tuple[str, int] | None = None
         """The stale snapshot to which `_key_wait_deadline` applies."""
         self._key_wait_deadline = 0.0
@@ -51,7 +67,7 @@ class CallbackBuilder:
         # The operator replays a dead-lettered result only after checking that it is from the service that it names.
         # This service itself reports the jobs that its spool could not forward.
         is_relayed = user_id in (OPERATOR_NAME, self._service)
-        is_from_callee = self._context.verifies_callers and not is_relayed
+        is_from_callee = self._verifies_callers and not is_relayed
         callee = user_id if is_from_callee else get_serving_service(result)
         if not result.callback or not await self._is_authentic(result, callee):
             logger.warning(
@@ -60,17 +76,17 @@ class CallbackBuilder:
                 callee,
                 user_id,
             )
-            self._context.metrics.count("forged_reply")
+            self._metrics.count("forged_reply")
             return None
         await run_with_timeout(self._wait_for_outcome(result.id, callee), JOB_LEASE_MS / 1000)
-        callback = as_callback_request(result, callee, self._context.clock.mesh_ms())
+        callback = as_callback_request(result, callee, self._clock.mesh_ms())
         return replace(callback, verified_caller=callee) if is_relayed else callback
 
     async def _wait_for_outcome(self, job_id: str, callee: str) -> None:
         """The outcome is recorded after this result has been sent, and the callback's handler may read the job."""
         poll_count = 0
         with suppress(StoreUnavailableError):
-            while _awaits_outcome(await self._context.store.jobs.get_job(callee, self._service, job_id)):
+            while _awaits_outcome(await self._job_store.get_job(callee, self._service, job_id)):
                 await asyncio.sleep(backoff_seconds(poll_count, FIRST_RECORD_POLL_SECONDS, RETRY_INTERVAL_SECONDS))
                 poll_count += 1
 
@@ -80,7 +96,7 @@ class CallbackBuilder:
 
         while True:
             try:
-                key = await self._context.signing_keys.find(has_signed)
+                key = await self._signing_keys.find(has_signed)
             except StoreUnavailableError:
                 self._key_wait_revision = None  # no instance can restore its key during the outage
             else:
@@ -93,8 +109,8 @@ class CallbackBuilder:
 
         All results share one deadline. With one each, forged results could keep the consumer's prefetch full.
         """
-        revision = self._context.siblings.stale_revision
-        now = self._context.clock.monotonic()
+        revision = self._siblings.stale_revision
+        now = self._clock.monotonic()
         if revision != self._key_wait_revision:
             self._key_wait_revision = revision
             self._key_wait_deadline = now + REREGISTRATION_WINDOW_SECONDS

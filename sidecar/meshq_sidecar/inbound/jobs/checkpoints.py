@@ -15,8 +15,7 @@ from meshq.core.formats import StoredFormat
 from meshq.core.jobs.record import MAX_CHECKPOINT_BYTES, is_same_run
 from meshq.core.protocol.message import DurableOptions
 from meshq.core.registry.codec import Count, decode_record, encode_record
-from meshq.interfaces import StoreDataError, StoreUnavailableError
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import Clock, JobDataStore, StoreDataError, StoreUnavailableError
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 
@@ -42,10 +41,10 @@ class JobCheckpoint(Struct, frozen=True, kw_only=True, array_like=True):
 class JobCheckpoints:
     """Loads and saves the checkpoints of running jobs, and provides the layers `check` and `delete_when_finished`."""
 
-    def __init__(self, context: InboundContext) -> None:
-        self._store = context.store
-        self._clock = context.clock
-        self._service = context.identity.service
+    def __init__(self, *, clock: Clock, job_data: JobDataStore, service: str) -> None:
+        self._store = job_data
+        self._clock = clock
+        self._service = service
         self._users: set[DeliveryHandle] = set()
         """The messages in this instance whose app has used a checkpoint."""
 
@@ -56,7 +55,7 @@ class JobCheckpoints:
         return checkpoint if checkpoint and checkpoint.applies_to(message.request.durable_options) else None
 
     async def _read(self, message: Message) -> JobCheckpoint | None:
-        stored = await self._store.job_data.get_job_checkpoint(self._service, message.request.id)
+        stored = await self._store.get_job_checkpoint(self._service, message.request.id)
         try:
             return None if stored is None else decode_record(stored, JobCheckpoint, max_bytes=MAX_STORED_BYTES)
         except ValueError as error:
@@ -85,7 +84,7 @@ class JobCheckpoints:
             submission=request.durable_options.submission,
             fresh_replay_ms=request.durable_options.fresh_replay_ms,
         )
-        await self._store.job_data.put_job_checkpoint(self._service, request.id, encode_record(checkpoint))
+        await self._store.put_job_checkpoint(self._service, request.id, encode_record(checkpoint))
         return "" if previous is None else previous.json_text
 
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
@@ -97,7 +96,7 @@ class JobCheckpoints:
             is_overtaken = isinstance(attempt.decision, DropRequest) and bool(message.request.waiting_result)
             if (has_ended or is_overtaken) and self._may_have_checkpoint(message):
                 with suppress(StoreUnavailableError):  # it then expires
-                    await self._store.job_data.delete_job_checkpoint(self._service, message.request.id)
+                    await self._store.delete_job_checkpoint(self._service, message.request.id)
             return attempt
         finally:
             self._users.discard(message.handle)

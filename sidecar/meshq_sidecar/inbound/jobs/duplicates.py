@@ -27,11 +27,11 @@ from meshq.core.jobs.timeline import has_ever_succeeded
 from meshq.core.jobs.updates import Keep
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import Response
-from meshq.interfaces import StoreUnavailableError
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import JobStore, Metrics, StoreUnavailableError
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.idempotency.guard import StoredResponse
-from meshq_sidecar.inbound.jobs.results import get_result_ttl_ms
+from meshq_sidecar.inbound.idempotency.guard import IdempotencyGuard, StoredResponse
+from meshq_sidecar.inbound.jobs.result_placer import get_result_ttl_ms
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
 _OTHER_CREDENTIALS_PROBLEM = Problem(
@@ -43,11 +43,24 @@ _OTHER_CREDENTIALS_PROBLEM = Problem(
 class JobDuplicates:
     """The layers `end_claim` and `share_success`."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
-        self._context = context
+    def __init__(
+        self,
+        jobs: JobTracker,
+        *,
+        metrics: Metrics,
+        job_store: JobStore,
+        service: str,
+        admission: Admission,
+        idempotency_guard: IdempotencyGuard,
+        result_ttl_ms: int,
+    ) -> None:
+        self._metrics = metrics
+        self._job_store = job_store
+        self._admission = admission
+        self._result_ttl_ms = result_ttl_ms
         self._jobs = jobs
-        self._guard = context.idempotency_guard
-        self._service = context.identity.service
+        self._guard = idempotency_guard
+        self._service = service
 
     async def end_claim(self, inner: Serve, message: Message) -> Attempt:
         """Complete or release the key of a job whose outcome is in its record. Otherwise the next message with it would."""
@@ -75,7 +88,7 @@ class JobDuplicates:
     async def _end_claim_if_finished(self, key: IdempotencyKey, message: Message) -> None:
         """A job continues after the timer of an earlier wait has been dropped."""
         job_id = message.request.id
-        record = await self._context.store.jobs.get_job(self._service, message.sender.name, job_id)
+        record = await self._job_store.get_job(self._service, message.sender.name, job_id)
         if record is None or record.is_finished:
             await self._guard.job_keys.end_claim(key, message.sender.name, CLAIM_PREFIX + job_id)
 
@@ -94,15 +107,14 @@ class JobDuplicates:
         self, message: Message, key: IdempotencyKey, attempt: Attempt, response: HttpResponse | Problem
     ) -> Attempt:
         """Look in the job's own record, then at the key's stored `response`, and then in the record of the key's job."""
-        context = self._context
         request = message.request
         caller = message.sender.name
         record, result = await self._guard.job_keys.read_outcome(self._service, caller, request.id)
         if record is not None and record.state == JobState.SUCCEEDED:
-            context.metrics.count("deduplicated")
+            self._metrics.count("deduplicated")
             # The sender expects the result to last for the whole retention time, like the original's.
-            keep = Keep(result_ttl_ms=get_result_ttl_ms(context, request))
-            await context.store.jobs.update_jobs(self._service, caller, {request.id: keep})
+            keep = Keep(result_ttl_ms=get_result_ttl_ms(self._result_ttl_ms, request))
+            await self._job_store.update_jobs(self._service, caller, {request.id: keep})
             if result is not None:
                 attempt = self._complete_with(message, result)
             elif isinstance(response, Problem):
@@ -114,10 +126,10 @@ class JobDuplicates:
         turned_away = await self._jobs.try_turn_away(message)
         if turned_away is not None and not isinstance(turned_away.decision, Completion):
             return turned_away
-        context.metrics.count("deduplicated")
+        self._metrics.count("deduplicated")
         if isinstance(response, HttpResponse):
             return attempt
-        success = await context.store.jobs.get_key_success(caller, key)
+        success = await self._job_store.get_key_success(caller, key)
         credentials_hash = hash_credentials(request.headers)
         if success is not None and success.job_id == request.id:
             return _succeed_without_result(attempt, success)
@@ -133,7 +145,7 @@ class JobDuplicates:
 
     def _complete_with(self, message: Message, result: Response) -> Attempt:
         response, served_by = StoredResponse.from_message(result)
-        self._context.admission.memory.reserve_response(message.handle.delivery, response)
+        self._admission.memory.reserve_response(message.handle.delivery, response)
         own_result = make_result(message.request, response, served_by, blob=result.blob)
         return Attempt(message.request, Completion(response), served_by=served_by, result=own_result)
 

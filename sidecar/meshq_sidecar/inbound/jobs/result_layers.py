@@ -35,9 +35,9 @@ from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import StoreUnavailableError
-from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.jobs.results import ResultPlacer
+from meshq_sidecar.inbound.delivery.settlement import Settlement
+from meshq_sidecar.inbound.jobs.result_placer import ResultPlacer
 from meshq_sidecar.inbound.jobs.shortages import Shortage, Shortages, get_line_ticket
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
@@ -48,13 +48,19 @@ class JobResults:
     """The layers `keep` and `wait_for_room`."""
 
     def __init__(
-        self, context: InboundContext, jobs: JobTracker, placer: ResultPlacer, *, has_object_store: bool
+        self,
+        jobs: JobTracker,
+        placer: ResultPlacer,
+        *,
+        has_object_store: bool,
+        settlement: Settlement,
+        shortages: Shortages,
     ) -> None:
-        self._context = context
+        self._settlement = settlement
         self._jobs = jobs
         self._placer = placer
         self._has_object_store = has_object_store
-        self.shortages = Shortages(context, has_object_store=has_object_store)
+        self.shortages = shortages
 
     def wait_for_room(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Postpone a job whose result would probably not fit. Raises `StoreUnavailableError`."""
@@ -126,7 +132,7 @@ class JobResults:
         return Attempt(request, completion, result=result)
 
     async def _place(self, message: Message, attempt: Attempt) -> None:
-        result = self._context.settlement.make_result(attempt)
+        result = self._settlement.make_result(attempt)
         assert result is not None
         attempt.result = result
         attempt.stored, size, room = await self._placer.place(message, result)

@@ -16,8 +16,8 @@ from meshq.core.jobs.paths import get_job_path
 from meshq.core.jobs.record import format_cursor_time
 from meshq.core.jobs.result_room import MAX_LINE_LENGTH, REMEDIES, RESULT_OVERHEAD_BYTES, LinePlace, classify_result
 from meshq.core.jobs.stats import Pattern, to_pattern
-from meshq.interfaces import StoreUnavailableError
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import Clock, ResultQuotaStore, StoreUnavailableError
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle
 from meshq_sidecar.inbound.delivery.message import Message
 
@@ -52,9 +52,19 @@ class Shortage:
 class Shortages:
     """The shortages that this instance's results have met."""
 
-    def __init__(self, context: InboundContext, *, has_object_store: bool) -> None:
-        self._context = context
-        self._clock = context.clock
+    def __init__(
+        self,
+        *,
+        has_object_store: bool,
+        clock: Clock,
+        result_quota: ResultQuotaStore,
+        service: str,
+        admission: Admission,
+    ) -> None:
+        self._result_quota = result_quota
+        self._service = service
+        self._admission = admission
+        self._clock = clock
         self._has_object_store = has_object_store
         self._by_caller: dict[str, dict[Pattern, Shortage]] = {}
         self._waited_at: dict[str, float] = {}
@@ -86,7 +96,7 @@ class Shortages:
 
     def _is_ample(self, size: int, free_bytes: int) -> bool:
         """Return whether all jobs that can run here at once, and their successors, have room for such a result."""
-        return free_bytes >= 2 * self._context.admission.job_limit * (size + RESULT_OVERHEAD_BYTES)
+        return free_bytes >= 2 * self._admission.get_limits().jobs * (size + RESULT_OVERHEAD_BYTES)
 
     def _end(self, message: Message, shortage: Shortage) -> None:
         shortages = self._by_caller.get(message.sender.name, {})
@@ -125,18 +135,12 @@ class Shortages:
         return not ahead_bytes or ahead_bytes + size <= await self._measure(message, size)
 
     async def _measure(self, message: Message, size: int) -> int:
-        context = self._context
-        return await context.store.result_quota.measure_room(
-            context.identity.service, message.sender.name, classify_result(size)
-        )
+        return await self._result_quota.measure_room(self._service, message.sender.name, classify_result(size))
 
     async def join_line(self, message: Message, ttl_seconds: float = PLACE_TTL_SECONDS) -> LinePlace:
-        context = self._context
         created = format_cursor_time(message.request.durable_options.accepted_ms)
         cursor = f"{created}{get_line_ticket(message):012x}{message.request.id}"
-        return await context.store.result_quota.join_room_line(
-            context.identity.service, message.sender.name, cursor, ttl_seconds
-        )
+        return await self._result_quota.join_room_line(self._service, message.sender.name, cursor, ttl_seconds)
 
     async def leave_line(self, message: Message) -> None:
         with suppress(StoreUnavailableError):  # the place then expires

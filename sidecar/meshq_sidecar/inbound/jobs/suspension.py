@@ -34,10 +34,9 @@ from meshq.core.jobs.values import (
 )
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import CarriedValues, Request
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import Broker, Clock, JobDataStore, JobStore, Metrics, StoreUnavailableError
 from meshq.messaging.jobs.record_commands import build_acceptance
 from meshq.messaging.jobs.wake import encode_copy
-from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.delivery.settlement import get_own_priority
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
@@ -47,13 +46,27 @@ from meshq_sidecar.inbound.jobs.values import get_resumption
 class Suspension:
     """The layers `settle`, `suspend` and `drop_stale`."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
-        self._context = context
+    def __init__(
+        self,
+        jobs: JobTracker,
+        *,
+        broker: Broker,
+        clock: Clock,
+        metrics: Metrics,
+        job_store: JobStore,
+        job_data: JobDataStore,
+        service: str,
+    ) -> None:
+        self._broker = broker
+        self._clock = clock
+        self._metrics = metrics
+        self._job_store = job_store
+        self._job_data = job_data
         self._jobs = jobs
-        self._service = context.identity.service
+        self._service = service
 
     def _use(self, request: Request, command: ValuesCommand) -> Awaitable[ValuesReply]:
-        return self._context.store.job_data.use_job_values(self._service, request.id, command)
+        return self._job_data.use_job_values(self._service, request.id, command)
 
     def drop_stale(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Drop a message that a later one has replaced, such as a woken job's timer. Raises `StoreUnavailableError`."""
@@ -63,11 +76,11 @@ class Suspension:
         request = message.request
         status = (await self._use(request, Verify(run=get_run(request), attempt=request.attempt))).status
         if status is ValuesStatus.STALE:
-            self._context.metrics.count("copy_dropped")
+            self._metrics.count("copy_dropped")
             return Attempt(request, DropRequest())
         if status is ValuesStatus.MISSING and request.durable_options.waits:  # Redis has lost the job's labels too
             acceptance = replace(build_acceptance(request, message.source.topic), due_ms=0, replays=request.replays)
-            await self._context.store.jobs.update_jobs(self._service, message.sender.name, {request.id: acceptance})
+            await self._job_store.update_jobs(self._service, message.sender.name, {request.id: acceptance})
         return await inner(message)
 
     async def suspend(self, inner: Serve, message: Message) -> Attempt:
@@ -85,11 +98,10 @@ class Suspension:
         return attempt
 
     async def _suspend(self, message: Message, retry: RetryAfterDelay) -> RetryAfterDelay | SendToDeadLetters:
-        context = self._context
         request = retry.request
         delivery = message.handle.delivery
-        copy = request.republished_by(context.broker.user, message.sender.verified_name)
-        copy = copy.with_delivery(arrival=message.get_arrival(context.clock))
+        copy = request.republished_by(self._broker.user, message.sender.verified_name)
+        copy = copy.with_delivery(arrival=message.get_arrival(self._clock))
         job = self._jobs.get(message)
         assert job is not None
         command = Suspend(
@@ -105,7 +117,7 @@ class Suspension:
         retry = retry._replace(request=request.with_delivery(values=CarriedValues(fields=reply.stored_fields)))
         if retry.wait is None:
             return retry
-        now_ms = context.clock.mesh_ms()
+        now_ms = self._clock.mesh_ms()
         wait = fix_times(retry.wait, reply.fields, now_ms)
         created_ms = request.durable_options.accepted_ms
         seconds = get_timer_seconds(wait, created_ms, now_ms, has_copy=reply.status is ValuesStatus.OK)
@@ -154,7 +166,7 @@ class Suspension:
         return Confirm(
             run=get_run(request),
             attempt=request.attempt,
-            due_ms=self._context.clock.mesh_ms() + 1000 * delay_seconds,
+            due_ms=self._clock.mesh_ms() + 1000 * delay_seconds,
             # Until a job has waited, a duplicate submission can take the place of its retry, and needs the values too.
             placeholders=list_placeholders(values.fields) if request.durable_options.waits else {},
         )

@@ -11,7 +11,7 @@ A request names its handler with `Meshq-Attempt-Id`, because the subscriptions o
 
 import asyncio
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -24,13 +24,15 @@ from meshq.core.jobs.timeline import is_waiting_for_children
 from meshq.core.jobs.updates import KEY_TTL_MS, JobReply, Keep
 from meshq.core.protocol import dead_letters
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, ResultQuotaStore, StoreUnavailableError
 from meshq.messaging.jobs.bulk import JobRef, update_jobs
-from meshq.runtime.tasks import run_with_timeout
-from meshq_sidecar.inbound.admission.controller import Slot
-from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.jobs.limits.layer import JobLimiter
-from meshq_sidecar.inbound.jobs.tracker import JobTracker
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.app_io.app_client import AppClient
+from meshq_sidecar.inbound.delivery.identity import InstanceIdentity
+from meshq_sidecar.inbound.delivery.message import Slot
+from meshq_sidecar.inbound.jobs.leases import JobLeases
+from meshq_sidecar.inbound.jobs.limits.limiter import JobLimiter
 
 MAX_RESUME_SECONDS = 5.0
 """How long a request is held while its handler waits for its permits and a slot."""
@@ -70,10 +72,20 @@ class AwaitedJob:
 class WaitingHandlers:
     """The running attempts that have sent children or read jobs."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker, limiter: JobLimiter) -> None:
-        self._context = context
-        self._jobs = jobs
-        self._limiter = limiter
+    def __init__(
+        self,
+        create_handler: Callable[[Slot], WaitingHandler],
+        *,
+        clock: Clock,
+        job_store: JobStore,
+        identity: InstanceIdentity,
+        admission: Admission,
+    ) -> None:
+        self._clock = clock
+        self._job_store = job_store
+        self._identity = identity
+        self._admission = admission
+        self._create_handler = create_handler
         self._handlers: dict[str, WaitingHandler] = {}
         """By attempt ID."""
         self._snapshot = EMPTY_SNAPSHOT
@@ -84,15 +96,15 @@ class WaitingHandlers:
     def find(self, attempt_id: str) -> WaitingHandler | None:
         """Return the handler of the attempt with this ID, unless that has ended."""
         if attempt_id and attempt_id not in self._handlers:
-            for slot in self._context.admission.list_running():
+            for slot in self._admission.job_line.list_running():
                 if slot.message.handle.attempt_id == attempt_id:
-                    self._handlers[attempt_id] = WaitingHandler(self._context, self._jobs, self._limiter, slot)
+                    self._handlers[attempt_id] = self._create_handler(slot)
                     slot.on_release = lambda: self._handlers.pop(attempt_id).close()
         return self._handlers.get(attempt_id)
 
     def find_by_job(self, job_id: str) -> WaitingHandler | None:
         """Return the handler of the job with this ID, if that is running here."""
-        for slot in self._context.admission.list_running():
+        for slot in self._admission.job_line.list_running():
             message = slot.message
             if message.request.id == job_id and message.source.holds_jobs and message.handle.attempt_id:
                 return self.find(message.handle.attempt_id)
@@ -117,37 +129,60 @@ class WaitingHandlers:
         """Start or continue the wait for a pending job. Requeue the handler if it would hold up a drain in vain."""
         job.was_followed = True
         job.handler.wait()
-        if job.service != self._context.identity.service:
+        if job.service != self._identity.service:
             return
         with suppress(StoreUnavailableError):
             if not job.is_child:
                 await job.handler.make_way_for(job)
-            if self._context.admission.is_draining and await self._is_stranded(job):
+            if self._admission.is_draining and await self._is_stranded(job):
                 job.handler.requeue()
 
     async def _is_stranded(self, job: AwaitedJob) -> bool:
         """Return whether a job of this service has yet to start, and only this draining instance could have run it."""
-        identity = self._context.identity
+        identity = self._identity
         service = self._snapshot.services.get(identity.service)
         instances = () if service is None else service.get_instances(job.major)
         if any(sibling.state is InstanceState.READY and sibling.id != identity.instance for sibling in instances):
             return False
-        record = await self._context.store.jobs.get_job(job.service, identity.service, job.id)
-        return record is None or not (record.is_finished or record.lease_until_ms > self._context.clock.mesh_ms())
+        record = await self._job_store.get_job(job.service, identity.service, job.id)
+        return record is None or not (record.is_finished or record.lease_until_ms > self._clock.mesh_ms())
 
 
 class WaitingHandler:
     """One attempt of a job or an event, from its first `AwaitedJob` until it releases `slot`."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker, limiter: JobLimiter, slot: Slot) -> None:
+    def __init__(
+        self,
+        slot: Slot,
+        *,
+        limiter: JobLimiter,
+        clock: Clock,
+        job_store: JobStore,
+        result_quota: ResultQuotaStore,
+        service: str,
+        admission: Admission,
+        app_client: AppClient,
+        result_ttl_ms: int,
+        rng: Callable[[], float],
+        tasks: BackgroundTasks,
+        job_leases: JobLeases,
+    ) -> None:
+        self._clock = clock
+        self._job_store = job_store
+        self._result_quota = result_quota
+        self._service = service
+        self._admission = admission
+        self._app_client = app_client
+        self._result_ttl_ms = result_ttl_ms
+        self._rng = rng
+        self._tasks = tasks
+        self._job_leases = job_leases
         self.id = slot.message.request.id
         self.attempt_id = slot.message.handle.attempt_id
         self.jobs: dict[str, AwaitedJob] = {}
         slot.awaited_ids = self.jobs.keys()
         self.is_waiting = False
         self.is_requeued = False
-        self._context = context
-        self._jobs = jobs
         self._limiter = limiter
         self._slot = slot
         self._handle = slot.message.handle
@@ -155,12 +190,12 @@ class WaitingHandler:
         self._held_request_count = 0
         self._resume_lock = asyncio.Lock()
         self._extender: asyncio.Task[None] | None = None
-        self._timeout = context.admission.timeouts.get_extensible(slot.message, slot.started_at)
+        self._timeout = admission.timeouts.get_extensible(slot.message, slot.started_at)
 
     @property
     def is_aborted(self) -> bool:
         """Whether the attempt was cancelled or requeued or has timed out, and the app has yet to stop."""
-        return self._context.app_client.is_aborted(self._handle)
+        return self._app_client.is_aborted(self._handle)
 
     def track(self, job_id: str) -> AwaitedJob:
         return self.jobs.setdefault(job_id, AwaitedJob(self, job_id))
@@ -181,7 +216,7 @@ class WaitingHandler:
         outcome = self._slot.outcome
         has_succeeded = isinstance(outcome, HttpResponse) and is_completed(outcome.status)
         if not has_succeeded and (jobs := self._list_kept_jobs()):
-            self._context.tasks.start(_keep_for_retry(self._context.store, jobs), "keep results for a retry")
+            self._tasks.start(_keep_for_retry(self._job_store, jobs), "keep results for a retry")
         # These reference cycles would keep the message's memory reserved until the next garbage collection.
         self._extender = None
         self.jobs.clear()
@@ -190,20 +225,19 @@ class WaitingHandler:
         """Start or continue waiting."""
         if self._is_closed:
             return
-        context = self._context
         if not self.is_aborted:  # the timeout ends a handler that ignores its cancellation
-            self._timeout.pause(context.clock.monotonic())
+            self._timeout.pause(self._clock.monotonic())
         if not self.is_waiting:
             self.is_waiting = True
             self._limiter.lend(self._handle)
             # The handler only keeps a request open, so admission and the autoscaler treat it like a streamed response.
-            context.add_open_stream(self._slot.message.source.topic)
+            self._admission.add_open_stream(self._slot.message.source.topic)
         if not self._resume_lock.locked():  # otherwise it may just have been granted a slot
-            context.admission.park(self._slot)
-        if self._timeout.is_used_up_by_waiting(context.clock.monotonic()) and not self.is_aborted:
+            self._admission.park(self._slot)
+        if self._timeout.is_used_up_by_waiting(self._clock.monotonic()) and not self.is_aborted:
             self.requeue()  # the broker limits how long a delivery lasts, which is not the handler's failure
         if self._extender is None:
-            self._extender = context.tasks.start(self._extend_results(), "keep the results of awaited jobs")
+            self._extender = self._tasks.start(self._extend_results(), "keep the results of awaited jobs")
 
     async def make_way_for(self, job: AwaitedJob) -> None:
         """Lend the permits to every job if this one needs them, and seems not to be deep enough to borrow them.
@@ -211,11 +245,10 @@ class WaitingHandler:
         Raises:
             StoreUnavailableError: The job's record is unavailable.
         """
-        context = self._context
-        now = context.clock.monotonic()
-        has_waited = now - context.admission.parked.get(self._slot, now) >= BORROW_SECONDS
+        now = self._clock.monotonic()
+        has_waited = now - self._admission.job_line.parked.get(self._slot, now) >= BORROW_SECONDS
         if has_waited and self._limiter.lends_only_to_deeper_jobs(self._handle):
-            record = await context.store.jobs.get_job(job.service, context.identity.service, job.id)
+            record = await self._job_store.get_job(job.service, self._service, job.id)
             if record is not None and record.is_limited:
                 self._limiter.lend_to_all_if_needed(self._handle, record)
 
@@ -238,19 +271,19 @@ class WaitingHandler:
         if self.is_waiting:
             self.wait()
             # With a fixed time, the pause between two polls could coincide with the end of every other job.
-            await run_with_timeout(self._resume(), MAX_RESUME_SECONDS * (1 - self._context.rng() / 5))
+            await run_with_timeout(self._resume(), MAX_RESUME_SECONDS * (1 - self._rng() / 5))
         return not self.is_waiting
 
     async def _resume(self) -> None:
-        admission = self._context.admission
+        admission = self._admission
         async with self._resume_lock:
             try:
                 # The permits come first, because the jobs that have borrowed them may need the slot.
                 while self.is_waiting and not await self._limiter.try_resume(self._handle):  # noqa: ASYNC110 - polling
                     await asyncio.sleep(PERMIT_POLL_SECONDS)
-                await admission.unpark(self._slot)
+                await admission.job_line.unpark(self._slot)
             finally:
-                if self._slot in admission.parked:
+                if self._slot in admission.job_line.parked:
                     self._limiter.lend(self._handle)
                 else:
                     self._end_wait()
@@ -260,8 +293,8 @@ class WaitingHandler:
     def _end_wait(self) -> None:
         if self.is_waiting:
             self.is_waiting = False
-            self._timeout.resume(self._context.clock.monotonic())
-            self._context.remove_open_stream(self._slot.message.source.topic)
+            self._timeout.resume(self._clock.monotonic())
+            self._admission.remove_open_stream(self._slot.message.source.topic)
 
     def requeue(self) -> None:
         """Abort a waiting handler. Unless it has failed, its message then returns to its queue, and uses no attempt."""
@@ -271,19 +304,18 @@ class WaitingHandler:
 
     def _list_kept_jobs(self) -> list[JobRef]:
         jobs = [job for job in self.jobs.values() if job.is_child or (job.was_followed and job.service)]
-        return [JobRef(job.id, job.service, self._context.identity.service) for job in jobs]
+        return [JobRef(job.id, job.service, self._service) for job in jobs]
 
     async def _extend_results(self) -> None:
         """Keep the awaited jobs' results, and fail a parent if they leave no room for the remaining ones."""
-        context = self._context
-        keep = Keep(result_ttl_ms=context.result_ttl_ms)
-        max_seconds = min(context.result_ttl_ms / 3000 or math.inf, MAX_EXTENSION_INTERVAL_SECONDS)
+        keep = Keep(result_ttl_ms=self._result_ttl_ms)
+        max_seconds = min(self._result_ttl_ms / 3000 or math.inf, MAX_EXTENSION_INTERVAL_SECONDS)
         seconds = BLOCKED_INTERVAL_SECONDS
         while True:
             children = self._list_kept_jobs()
             with suppress(StoreUnavailableError):
-                blocked = self._describe_block(children, await update_jobs(context.store.jobs, children, keep))
-                must_fail = blocked and await context.store.result_quota.report_blocked_parent(
+                blocked = self._describe_block(children, await update_jobs(self._job_store, children, keep))
+                must_fail = blocked and await self._result_quota.report_blocked_parent(
                     blocked, 2 * BLOCKED_INTERVAL_SECONDS, MIN_DEADLOCK_SECONDS
                 )
                 if must_fail is not None:
@@ -297,7 +329,7 @@ class WaitingHandler:
         """Return what the job holds and needs, or None if it can continue without more quota."""
         room_by_callee: dict[str, HeldRoom] = {}
         waiting_children = []
-        now_ms = self._context.clock.mesh_ms()
+        now_ms = self._clock.mesh_ms()
         for child in children:
             record = replies[child.id].record if child.id in replies else None
             if record is None:
@@ -315,22 +347,22 @@ class WaitingHandler:
         if not self.is_waiting or not (waiting_children or any(room.needed_bytes for room in room_by_callee.values())):
             return None
         created_ms = self._slot.message.request.durable_options.accepted_ms
-        return BlockedParent(self._context.identity.service, self.id, created_ms, room_by_callee, waiting_children)
+        return BlockedParent(self._service, self.id, created_ms, room_by_callee, waiting_children)
 
     def _fail(self, held_bytes: int) -> None:
         detail = (
             f"the results of unfinished parents' children fill Redis's quota, so that none can finish. This parent is the "
             f"youngest, and holds {held_bytes} bytes. To avoid that, {REMEDIES}"
         )
-        if (job := self._jobs.find_running(self.id)) is not None:
+        if (job := self._job_leases.find_running(self.id)) is not None:
             job.failure = SendToDeadLetters(dead_letters.RESULT_QUOTA, detail)
             self.requeue()
 
 
-async def _keep_for_retry(store: Store, jobs: list[JobRef]) -> None:
+async def _keep_for_retry(store: JobStore, jobs: list[JobRef]) -> None:
     """Guarantee small results for as long as their keys. Large ones would take the quota from other jobs for that long."""
     with suppress(StoreUnavailableError):
-        await update_jobs(store.jobs, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
+        await update_jobs(store, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
 
 
 def handler_requeued_response() -> HttpResponse:

@@ -3,11 +3,11 @@
 from collections.abc import Awaitable
 
 from meshq.core.errors import ProblemError
-from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.routing.policy import InboundPolicy
 
 
-def authorize(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    if problem := context.policy.check(message.request, message.sender, message.source):
+def authorize(policy: InboundPolicy, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    if problem := policy.check(message.request, message.sender, message.source):
         raise ProblemError(problem)
     return inner(message)

@@ -8,56 +8,60 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 """
 
 from collections.abc import Awaitable
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import SendToDeadLetters, is_expired
 from meshq.core.protocol import dead_letters
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.interfaces import Clock
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.jobs.tracker import JobTracker
 
 
-def check_deadline(context: InboundContext, jobs: JobTracker, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    """Check the deadline of a message that has not started before. Raises `StoreUnavailableError`."""
-    if not _has_deadline(message):
-        return inner(message)
-    if message.request.durable_options.missing_in:  # a 404 uses no attempt, so the record does not show that start
-        return inner(_remove_deadline(message))
-    may_be_late_duplicate = jobs.get_key(message) is not None and _get_overdue_ms(context, message) is not None
-    if message.source.holds_jobs and message.reply_to and (message.may_have_run or may_be_late_duplicate):
-        return _check_unless_started(context, jobs, inner, message)
-    return _check(context, inner, message)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deadlines:
+    """The layers `check_deadline` and `start_by_deadline`."""
 
+    clock: Clock
+    jobs: JobTracker
 
-def start_by_deadline(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    """Check the deadline just before the app gets the message, and remove that of a job."""
-    if not _has_deadline(message):
-        return inner(message)
-    is_job = message.source.holds_jobs and message.request.is_job
-    return _check(context, lambda checked: inner(_remove_deadline(checked) if is_job else checked), message)
+    def check_deadline(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Check the deadline of a message that has not started before. Raises `StoreUnavailableError`."""
+        if not _has_deadline(message):
+            return inner(message)
+        if message.request.durable_options.missing_in:  # a 404 uses no attempt, so the record does not show that start
+            return inner(_remove_deadline(message))
+        may_be_late_duplicate = self.jobs.get_key(message) is not None and self._get_overdue_ms(message) is not None
+        if message.source.holds_jobs and message.reply_to and (message.may_have_run or may_be_late_duplicate):
+            return self._check_unless_started(inner, message)
+        return self._check(inner, message)
 
+    def start_by_deadline(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Check the deadline just before the app gets the message, and remove that of a job."""
+        if not _has_deadline(message):
+            return inner(message)
+        is_job = message.source.holds_jobs and message.request.is_job
+        return self._check(lambda checked: inner(_remove_deadline(checked) if is_job else checked), message)
 
-async def _check_unless_started(context: InboundContext, jobs: JobTracker, inner: Serve, message: Message) -> Attempt:
-    record = await jobs.read_record(message)
-    if record is not None and record.has_reached_app:
-        return await inner(_remove_deadline(message))
-    return await _check(context, inner, message)
+    async def _check_unless_started(self, inner: Serve, message: Message) -> Attempt:
+        record = await self.jobs.read_record(message)
+        if record is not None and record.has_reached_app:
+            return await inner(_remove_deadline(message))
+        return await self._check(inner, message)
 
+    def _check(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        overdue_ms = self._get_overdue_ms(message)
+        if overdue_ms is None:
+            return inner(message)
+        detail = f"the deadline passed {overdue_ms / 1000:g} s before processing could start"
+        decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
+        return end_early(Attempt(message.request, decision, started_at=self.clock.monotonic()))
 
-def _check(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    overdue_ms = _get_overdue_ms(context, message)
-    if overdue_ms is None:
-        return inner(message)
-    detail = f"the deadline passed {overdue_ms / 1000:g} s before processing could start"
-    decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
-    return end_early(Attempt(message.request, decision, started_at=context.clock.monotonic()))
-
-
-def _get_overdue_ms(context: InboundContext, message: Message) -> int | None:
-    """Return the time since the deadline, or None if the message can still start."""
-    remaining_ms = context.get_remaining_ms(message.request, message.received_at)
-    return -remaining_ms if remaining_ms is not None and is_expired(remaining_ms) else None
+    def _get_overdue_ms(self, message: Message) -> int | None:
+        """Return the time since the deadline, or None if the message can still start."""
+        remaining_ms = message.get_remaining_ms(self.clock)
+        return -remaining_ms if remaining_ms is not None and is_expired(remaining_ms) else None
 
 
 def _has_deadline(message: Message) -> bool:

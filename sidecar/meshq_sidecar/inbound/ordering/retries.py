@@ -25,14 +25,17 @@ from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
 from meshq.core.registry.codec import Count, decode_record, encode_record
-from meshq.interfaces import StoreDataError, StoreUnavailableError
+from meshq.interfaces import Clock, Metrics, NamedValueStore, StoreDataError, StoreUnavailableError
 from meshq.messaging.interop.deliveries import NATIVE_ID_PREFIX
-from meshq.runtime.tasks import run_with_timeout, wait_for_event
-from meshq_sidecar.inbound.context import InboundContext
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.layers.purge import wait_for_backoff
-from meshq_sidecar.inbound.ordering.retry_writer import RetryRecordWrite
-from meshq_sidecar.inbound.redis_outages.layer import STORE_RETRY_SECONDS
+from meshq_sidecar.inbound.layers.purge import Purges
+from meshq_sidecar.inbound.ordering.retry_writer import RetryRecordWrite, RetryRecordWriter
+from meshq_sidecar.inbound.redis_outages.outage_tracker import OutageTracker
+from meshq_sidecar.inbound.redis_outages.wait_for_store import STORE_RETRY_SECONDS
+from meshq_sidecar.inbound.routing.policy import InboundPolicy
+from meshq_sidecar.inbound.unreadable_data import UnreadableDataLog
 
 RETENTION_SECONDS = 2 * 24 * 3600
 """How long a retry record is stored after its attempt is due."""
@@ -97,9 +100,30 @@ class _Lease(Struct, frozen=True, eq=False, kw_only=True):
 class OrderedRetries:
     """The layers `resume` and `record_attempt` of one queue."""
 
-    def __init__(self, context: InboundContext) -> None:
-        self._context = context
-        self._writer = context.retry_records
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        metrics: Metrics,
+        named_values: NamedValueStore,
+        policy: InboundPolicy,
+        admission: Admission,
+        retry_records: RetryRecordWriter,
+        outages: OutageTracker,
+        unreadable_data: UnreadableDataLog,
+        tasks: BackgroundTasks,
+        purges: Purges,
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._named_values = named_values
+        self._policy = policy
+        self._admission = admission
+        self._outages = outages
+        self._unreadable_data = unreadable_data
+        self._tasks = tasks
+        self._purges = purges
+        self._writer = retry_records
         self._local_records: dict[str, _RetryRecord] = {}
         """This instance's latest retry records, for messages that come back to it while Redis lacks them."""
         self._leases: dict[_Lease, None] = {}
@@ -108,32 +132,32 @@ class OrderedRetries:
     async def resume(self, inner: Serve, message: Message) -> Attempt:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
         name = _get_name(message)
-        if message.backoff_seconds and not await wait_for_backoff(self._context, message, message.backoff_seconds):
+        if message.backoff_seconds and not await self._purges.wait_for_backoff(message, message.backoff_seconds):
             # It is dropped here, because it would not reach `drop_purged` while it waits for Redis.
-            self._context.metrics.count("purged")
+            self._metrics.count("purged")
             if self._may_have_retry_record(message, name):
                 self._forget(message, name)
             return Attempt(message.request, DropRequest())
         if message.handle.may_have_retry_record or (_has_moved(message) and not message.handle.was_active):
             # A job's record shows whether its holder may still run it. An event relies on a current retry record.
-            if message.request.event and self._context.outages.is_ongoing:
+            if message.request.event and self._outages.is_ongoing:
                 return _wait_for_store(message)
             try:
                 next_attempt = await self._wait_for_record(message)
             except StoreDataError as error:
-                self._context.unreadable_data.add(message.request.id, str(error))
+                self._unreadable_data.add(message.request.id, str(error))
                 return _wait_for_store(message)
             except StoreUnavailableError as error:
-                self._context.outages.on_failure(error)
+                self._outages.on_failure(error)
                 return _wait_for_store(message)
             if next_attempt is None:
                 self._forget(message, name)
                 return Attempt(message.request, DropRequest())
             message = next_attempt
-            if message.request.event and self._context.outages.is_ongoing:  # it began during the wait
+            if message.request.event and self._outages.is_ongoing:  # it began during the wait
                 return _wait_for_store(message)
         prior_attempts = message.request.counted_attempts - 1
-        retry_policy = self._context.get_retry_policy(message.request, message.source.path)
+        retry_policy = self._policy.get_retry_policy(message.request, message.source.path)
         if prior_attempts >= max(DELIVERY_LIMIT, retry_policy.attempts):
             detail = (
                 f"{prior_attempts} attempts ended without an outcome: the instance crashed or disconnected each time"
@@ -162,7 +186,7 @@ class OrderedRetries:
 
         If the write fails, wait for it for at most one lease. The message stays active, and so cannot be handed over.
         """
-        started_at = self._context.clock.monotonic()
+        started_at = self._clock.monotonic()
         name = _get_name(message)
         self._save(name, _RetryRecord.from_request(retry.request), retry.delay_seconds)
         if await self._writer.try_write(name):
@@ -170,7 +194,7 @@ class OrderedRetries:
         # The next consumer may not notice a brief outage, and would then repeat the attempt without a backoff.
         timeout_seconds = min(retry.delay_seconds, EVENT_LEASE_SECONDS)
         await run_with_timeout(self._writer.wait_until_written(), timeout_seconds)
-        waited_seconds = int(self._context.clock.monotonic() - started_at)
+        waited_seconds = int(self._clock.monotonic() - started_at)
         return retry._replace(delay_seconds=max(0, retry.delay_seconds - waited_seconds))
 
     async def _wait_for_record(self, message: Message) -> Message | None:
@@ -185,10 +209,10 @@ class OrderedRetries:
             if record.attempt < message.request.attempt:
                 break
             message = replace(message, request=record.apply(message.request))
-            now_ms = self._context.clock.mesh_ms()
+            now_ms = self._clock.mesh_ms()
             if record.due_ms <= max(now_ms, awaited_until_ms):  # a purge ends the wait early
                 break
-            await wait_for_backoff(self._context, message, (record.due_ms - now_ms) / 1000)
+            await self._purges.wait_for_backoff(message, (record.due_ms - now_ms) / 1000)
             awaited_until_ms = record.due_ms
         return message
 
@@ -202,11 +226,11 @@ class OrderedRetries:
         self._leases[lease] = None
         if not self._is_renewing:
             self._is_renewing = True
-            self._context.tasks.start(self._renew_leases(), "renew the leases of ordered events")
+            self._tasks.start(self._renew_leases(), "renew the leases of ordered events")
         try:
             return await inner(message)
         except asyncio.CancelledError:
-            if self._context.admission.is_draining:  # the sidecar is stopping, which does not use an attempt
+            if self._admission.is_draining:  # the sidecar is stopping, which does not use an attempt
                 self._save(lease.name, record, delay_seconds=0)
             raise
         finally:
@@ -214,7 +238,7 @@ class OrderedRetries:
 
     async def _renew_leases(self) -> None:
         """Renew all leases together: periodically, and as soon as a drain begins."""
-        draining_event = self._context.admission.draining_event
+        draining_event = self._admission.draining_event
         try:
             while self._leases:
                 if draining_event.is_set():
@@ -229,7 +253,7 @@ class OrderedRetries:
     def _save_lease(self, lease: _Lease, *, may_exist: bool = True) -> None:
         record = lease.record
         # A drain can end with SIGKILL, which is an interruption and not a crash.
-        if lease.is_repeated and not self._context.admission.draining_event.is_set():
+        if lease.is_repeated and not self._admission.draining_event.is_set():
             record = replace(record, attempt=record.attempt + 1)
         self._save(lease.name, record, EVENT_LEASE_SECONDS, may_exist=may_exist)
 
@@ -238,7 +262,7 @@ class OrderedRetries:
 
     async def _load(self, message: Message) -> _RetryRecord | None:
         name = _get_name(message)
-        stored = await self._context.store.named_values.get_value(name)
+        stored = await self._named_values.get_value(name)
         if stored is None:
             return self._local_records.get(name)
         try:
@@ -249,7 +273,7 @@ class OrderedRetries:
         return replace(latest, generated_id=record.generated_id)
 
     def _save(self, name: str, record: _RetryRecord, delay_seconds: int, *, may_exist: bool = True) -> None:
-        record = replace(record, due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000)
+        record = replace(record, due_ms=self._clock.mesh_ms() + delay_seconds * 1000)
         # Another instance may finish the message, after which this copy would apply to an identical one.
         self._local_records[name] = replace(record, generated_id="")
         if len(self._local_records) > MAX_LOCAL_RETRY_RECORDS:

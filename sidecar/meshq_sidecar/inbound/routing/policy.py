@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
+from meshq.core.delivery.paths import PathTable
 from meshq.core.errors import Code, Problem
 from meshq.core.jobs.allowances import JobLimit
 from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, is_trusted_in, parse_topic, topic_name
@@ -37,6 +38,7 @@ class InboundPolicy:
         max_body_bytes: MESHQ_MAX_BODY.
         max_stream_bytes: MESHQ_MAX_STREAM_BODY.
         default_retry_policy: Retry policy to use if the route policy has none.
+        paths: The options of the app's paths, which can have their own retry policies.
         is_selected_by: Returns whether this pod is one of a Kubernetes Service's.
         list_subscriptions: Returns the app's subscriptions, whose paths are closed to the gateway's clients.
         verifies_callers: Whether the broker authenticates callers.
@@ -51,6 +53,7 @@ class InboundPolicy:
         max_body_bytes: int,
         max_stream_bytes: int,
         *,
+        paths: PathTable,
         is_selected_by: Callable[[ServicePort], bool],
         list_subscriptions: Callable[[], Iterable[Subscription]],
         verifies_callers: bool,
@@ -65,10 +68,16 @@ class InboundPolicy:
         self._snapshot_source = snapshot_source
         self._default_retry_policy = default_retry_policy
         self._verifies_callers = verifies_callers
+        self._paths = paths
         self._is_selected_by = is_selected_by
         self._list_subscriptions = list_subscriptions
         self._has_controller = has_controller
         self._namespace = get_namespace(service)
+
+    def get_retry_policy(self, request: Request, subscription_path: bytes | None = None) -> RetryPolicy:
+        """Return the retry policy of the path to which a message is delivered, or else that of the service."""
+        options = self._paths.find(request.method, subscription_path or request.target)
+        return options.retry or self.retry_policy
 
     @property
     def retry_policy(self) -> RetryPolicy:

@@ -24,8 +24,8 @@ from meshq.core.traffic.eligibility import HEAVIER, generate_draws, get_side, ge
 from meshq.interfaces import Clock, Metrics
 from meshq_sidecar.inbound.delivery.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.routing.other_instances import QueueSiblings, Siblings
-from meshq_sidecar.inbound.telemetry.load_counters import InboundCounters
 
 SELECTOR_WAIT_SECONDS = 600
 """How long jobs wait for an instance that satisfies their selector, while the registry has none."""

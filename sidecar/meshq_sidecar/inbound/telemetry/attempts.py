@@ -31,15 +31,16 @@ from meshq.core.http.grpc import GRPC, find_status
 from meshq.core.http.messages import FailureKind, HttpResponse, RequestFailure
 from meshq.core.http.streams import BodyStream, StreamOutcome
 from meshq.core.jobs.child_waits import ChildWaits, sum_child_waits
+from meshq.core.jobs.results import CANCELLED_REASON, Result
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.protocol.frames import ReturnReason
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import Request, Response
 from meshq.core.protocol.topology import PEER_CONNECTION_QUEUE
 from meshq.core.registry.request_stats import CLIENT_CLOSED, InboundKey, RequestStats, add_sample
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.delivery.identity import SenderIdentity
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
-from meshq_sidecar.inbound.telemetry.load_counters import InboundCounters
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.telemetry.retry_reporter import RetryReporter
 
 _SERVER_ERROR = int(HTTPStatus.INTERNAL_SERVER_ERROR)
@@ -83,6 +84,16 @@ class Telemetry:
         self._tracer = sender.tracer
         self._counters = counters
         self._retries = retries
+
+    def record_result(self, topic: str, result: Result) -> None:
+        """Record the last step of a job's trace."""
+        status = str(result.status) if isinstance(result, Response) else result.code
+        if result.failure_reason == CANCELLED_REASON:
+            status = CANCELLED_REASON
+        self._journal.record_event(result.id, self._clock.monotonic(), "result", topic, status)
+        if self._tracer is not None and result.traceparent:
+            headers = [(b"traceparent", result.traceparent.encode())]
+            self._tracer.record_event(headers, "result", topic, result.id)
 
     def emit(self, record: AttemptRecord) -> None:
         request = record.request

@@ -26,7 +26,7 @@ from meshq.core.registry.load_reports import (
 )
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import BroadcastChannel
-from meshq_sidecar.inbound.telemetry.load_counters import InboundCounters
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness, Pod
 
 # --- as bytes ---------------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import pytest
 
 from meshq.messaging.calls import backlog
 from meshq.runtime.clock import ManualClock
-from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.app_io.app_client import AppClient
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong
-from meshq_sidecar.inbound.sdk_links import LinkPool
+from meshq_sidecar.inbound.app_io.sdk_links import LinkPool
 from tests.support.harness import Harness, Pod
 
 UPGRADE = {"Connection": "keep-alive, Upgrade", "Upgrade": "Meshq-Link/1"}

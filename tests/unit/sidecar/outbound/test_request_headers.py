@@ -41,7 +41,7 @@ async def test_table_agrees_with_the_api_document_and_with_the_headers_that_apps
     options = {name for name, uses in REQUEST_HEADERS.items() if uses & (HeaderUse.CALL | HeaderUse.JOB)}
     assert {name for name in documented if name.startswith("Meshq-")} == options - {"Meshq-Api", "Meshq-Token"}
 
-    senders = ("sidecar/meshq_sidecar/inbound/app_client.py", "meshq/core/jobs/results.py")
+    senders = ("sidecar/meshq_sidecar/inbound/app_io/app_client.py", "meshq/core/jobs/results.py")
     sent = {name for path in senders for name in re.findall(r'b"(Meshq-[\w-]+)"', (ROOT / path).read_text())}
     assert sent
     assert [name for name in sent if HeaderUse.FORWARDED not in REQUEST_HEADERS[name]] == []

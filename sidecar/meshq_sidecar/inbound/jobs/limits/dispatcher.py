@@ -8,6 +8,7 @@ import asyncio
 import logging
 import math
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from secrets import token_hex
@@ -19,15 +20,16 @@ from meshq.core.jobs.levels import WAKE_PRIORITY
 from meshq.core.jobs.updates import JobUpdate
 from meshq.core.protocol.topology import parse_queue_name
 from meshq.core.registry.load_reports import HeldBacklog
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import Clock, JobStore, LimitStore, StoreUnavailableError
 from meshq.messaging.jobs.bulk import MAX_UPDATES_PER_WRITE
 from meshq.runtime.tasks import wait_for_event
-from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.delivery.message import Serve
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
+from meshq_sidecar.inbound.jobs.limits.held_queue import HeldQueue, Move
 from meshq_sidecar.inbound.jobs.limits.lanes import Lane, Lanes, LimitedJob
-from meshq_sidecar.inbound.jobs.limits.queue import HeldQueue, Move
 from meshq_sidecar.inbound.jobs.limits.sorter import BacklogSorter
+from meshq_sidecar.inbound.routing.policy import InboundPolicy
+from meshq_sidecar.inbound.unreadable_data import UnreadableDataLog
 
 logger = logging.getLogger(__name__)
 
@@ -45,23 +47,42 @@ MAX_HOLD_SECONDS = 3600.0
 MIN_DEMAND_SECONDS = 30.0
 """A lane's jobs are spread over at least this time, so that a few of them do not ask for a whole high rate."""
 
+_OnChange = Callable[[], None]
+
 
 class JobDispatcher:
-    """One term as a service's dispatcher. `hold` moves a job from its work queue to the held queue."""
+    """One term as a service's dispatcher."""
 
-    def __init__(self, context: InboundContext, source: QueueSource, hold: Serve) -> None:
-        self._context = context
-        self._clock = context.clock
-        self._service = context.identity.service
+    def __init__(
+        self,
+        source: QueueSource,
+        create_queue: Callable[[QueueSource, Lanes, _OnChange], HeldQueue],
+        create_sorter: Callable[[Lanes, HeldQueue, _OnChange], BacklogSorter],
+        *,
+        clock: Clock,
+        job_store: JobStore,
+        limit_store: LimitStore,
+        service: str,
+        policy: InboundPolicy,
+        admission: Admission,
+        unreadable_data: UnreadableDataLog,
+    ) -> None:
+        self._job_store = job_store
+        self._limit_store = limit_store
+        self._policy = policy
+        self._admission = admission
+        self._unreadable_data = unreadable_data
+        self._clock = clock
+        self._service = service
         self._source = source
-        self.lanes = Lanes(context.policy.limits)
+        self.lanes = Lanes(policy.limits)
         self._turns = self.lanes.turns
         self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
         self._change_event = asyncio.Event()
-        self._queue = HeldQueue(context, source, self.lanes, self._change_event.set)
-        self.sorter = BacklogSorter(context, self.lanes, self._queue, hold, self._change_event.set)
+        self._queue = create_queue(source, self.lanes, self._change_event.set)
+        self.sorter = create_sorter(self.lanes, self._queue, self._change_event.set)
 
     async def close(self) -> None:
         try:
@@ -76,7 +97,7 @@ class JobDispatcher:
             topic = self.sorter.find_backlogged_topic(lane.key.queue)
             if topic is not None and self._turns.find_blocker(lane) is None:
                 jobs_by_topic[topic] += lane.jobs
-        now = self._context.clock.monotonic()
+        now = self._clock.monotonic()
         # The time since a job was accepted would include its delay and its earlier attempts.
         return {
             topic: HeldBacklog(job_count=len(jobs), oldest_seconds=now - min(job.held_at for job in jobs))
@@ -134,14 +155,14 @@ class JobDispatcher:
         self._contend_at = now + CONTEND_INTERVAL_SECONDS
         remaining = iter(self._turns.list_allowances_with_precedence())
         while allowances := list(islice(remaining, MAX_LANES_PER_ROUND)):
-            await self._context.store.limits.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
+            await self._limit_store.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
 
     async def _start_pass(self) -> None:
-        if self.lanes.limits != self._context.policy.limits:
-            await self.lanes.set_limits(self._context.policy.limits)
+        if self.lanes.limits != self._policy.limits:
+            await self.lanes.set_limits(self._policy.limits)
         await self.lanes.nest_labels()
         may_be_blocked = self._turns.next_due_at < math.inf
-        freed = await self._context.store.limits.pop_freed_allowances(self._service) if may_be_blocked else set()
+        freed = await self._limit_store.pop_freed_allowances(self._service) if may_be_blocked else set()
         self.sorter.follow_snapshot()
         unserved_queues = self._find_unserved_queues()
         if unserved_queues and self.sorter.is_active:
@@ -201,10 +222,10 @@ class JobDispatcher:
         key = lane.key
         if not key.allowances:
             return None
-        refusal = await self._context.store.limits.use_allowances(
+        refusal = await self._limit_store.use_allowances(
             self._service, action, key.allowances, depth=key.depth, reservation=reservation
         )
-        self._context.unreadable_data.add_refusal(refusal)
+        self._unreadable_data.add_refusal(refusal)
         return refusal
 
     def _choose_priority(self, lane: Lane) -> int | None:
@@ -221,7 +242,7 @@ class JobDispatcher:
 
     def _count_slots(self, queue: str) -> int | None:
         name = parse_queue_name(queue)
-        return None if name is None or name.topic is None else self._context.policy.count_ready_slots(name.topic)
+        return None if name is None or name.topic is None else self._policy.count_ready_slots(name.topic)
 
     def _find_unserved_queues(self) -> set[str]:
         return {queue for queue in self.lanes.list_queues() if self._count_slots(queue) == 0}
@@ -240,7 +261,7 @@ class JobDispatcher:
 
     async def sweep_jobs(self) -> None:
         """Keep the jobs' records and deliveries alive, until cancelled."""
-        max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
+        max_hold_seconds = min(MAX_HOLD_SECONDS, self._admission.consumer_timeouts.broker_timeout / 2)
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
             self._return_unserved_jobs()
@@ -264,7 +285,7 @@ class JobDispatcher:
             jobs = [job for job in self.lanes.list_jobs() if job.queue == queue]
             if queue not in signalled_queues:
                 jobs = jobs[:1]
-            elif not self._context.policy.has_ready_instance:
+            elif not self._policy.has_ready_instance:
                 continue
             for job in jobs:
                 self._queue.move(job, Move(queue))
@@ -286,7 +307,7 @@ class JobDispatcher:
             elif job.lane is not None and job.deferral is not None:
                 updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=self._describe_wait(job.lane))
         for caller, updates in updates_by_caller.items():
-            cancelled = await self._context.store.jobs.update_jobs(self._service, caller, updates)
+            cancelled = await self._job_store.update_jobs(self._service, caller, updates)
             for job in jobs:
                 if job.caller == caller and job.id in cancelled:
                     self._queue.move(job, Move(job.queue))

@@ -13,16 +13,19 @@ from functools import partial
 
 from meshq.core.jobs.levels import HALF_LIFE_SECONDS, WAKE_PRIORITY, get_lowest_level
 from meshq.core.protocol import topology
-from meshq.interfaces import Delivery
+from meshq.interfaces import Broker, Clock, Delivery
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.delivery.decode import DecodedRequest, build_message, decode_or_settle, normalize_request
+from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.delivery.handle import DeliveryHandle, SettledMessages
 from meshq_sidecar.inbound.delivery.message import Message, Serve
 from meshq_sidecar.inbound.delivery.queue_source import QueueSource
+from meshq_sidecar.inbound.delivery.settlement import Settlement
+from meshq_sidecar.inbound.intake.decoder import DecodedRequest, Decoder
+from meshq_sidecar.inbound.jobs.limits.held_queue import HeldQueue
 from meshq_sidecar.inbound.jobs.limits.lanes import Lanes
-from meshq_sidecar.inbound.jobs.limits.queue import HeldQueue
 from meshq_sidecar.inbound.jobs.limits.window import MAX_WINDOW, MIN_WINDOW, WAKE_WINDOW_SECONDS, WakeWindow
+from meshq_sidecar.inbound.routing.other_instances import Siblings
+from meshq_sidecar.inbound.routing.policy import InboundPolicy
 
 SORT_INTERVAL_SECONDS = 1.0
 """Half of the 2 s within which a job starts once it can."""
@@ -64,7 +67,6 @@ class BacklogSorter:
     """Sorts the work queues that have a ready instance. Each side of a traffic split has its own queue and turns.
 
     Args:
-        context: The sidecar's inbound side.
         lanes: The held jobs.
         held_queue: Knows its room, and which wakes have not reached their work queue yet.
         hold: Moves a job to the held queue, or otherwise settles it.
@@ -72,11 +74,27 @@ class BacklogSorter:
     """
 
     def __init__(
-        self, context: InboundContext, lanes: Lanes, held_queue: HeldQueue, hold: Serve, on_room: Callable[[], None]
+        self,
+        lanes: Lanes,
+        held_queue: HeldQueue,
+        on_room: Callable[[], None],
+        *,
+        hold: Serve,
+        broker: Broker,
+        clock: Clock,
+        policy: InboundPolicy,
+        siblings: Siblings,
+        admission: Admission,
+        settlement: Settlement,
+        decoder: Decoder,
     ) -> None:
-        self._context = context
-        self._clock = context.clock
-        self._memory = context.admission.sorting_memory
+        self._broker = broker
+        self._policy = policy
+        self._siblings = siblings
+        self._settlement = settlement
+        self._decoder = decoder
+        self._clock = clock
+        self._memory = admission.sorting_memory
         self._lanes = lanes
         self._held_queue = held_queue
         self._hold = hold
@@ -95,13 +113,13 @@ class BacklogSorter:
             await self._tasks.close()
 
     def follow_snapshot(self) -> None:
-        policy = self._context.policy
+        policy = self._policy
         topics = policy.list_ready_topics() if any(limit.label for limit in policy.limits) else []
         previous = self._queues
         self._queues = {}
         for topic in topics:
             main_queue = topology.work_queue(topic)
-            split_queues = topology.split_queues(main_queue) if self._context.siblings.split else ()
+            split_queues = topology.split_queues(main_queue) if self._siblings.split else ()
             sources = [QueueSource(name, topic, forwarded_from_queue=main_queue) for name in split_queues]
             for source in (QueueSource(main_queue, topic), *sources):
                 window = WakeWindow(self._clock.monotonic())
@@ -145,7 +163,7 @@ class BacklogSorter:
         window = queue.window
         arrived_count = window.wake_count - self._held_queue.wakes_in_transit[queue.source.queue]
         # An unknown depth counts as 0, because idle slots would be worse than a wrong order.
-        ready_count = sum(stats.ready or 0 for stats in await self._context.broker.stats([queue.source.queue]))
+        ready_count = sum(stats.ready or 0 for stats in await self._broker.stats([queue.source.queue]))
         self._update_window(window, arrived_count=arrived_count, ready_count=ready_count)
         if self._clock.monotonic() >= queue.sort_at:
             # Beside other jobs, only sorting shows how many woken ones have left. So it must keep up with the window.
@@ -167,7 +185,7 @@ class BacklogSorter:
 
     async def _sort(self, queue: _WorkQueue, ready_count: int, arrived_count: int) -> None:
         """Sort one batch. Woken jobs have the highest priority, so it includes all of them."""
-        slot_count = self._context.policy.count_ready_slots(queue.source.topic)
+        slot_count = self._policy.count_ready_slots(queue.source.topic)
         # Without Redis, the dispatcher's term is about to end.
         if slot_count is None or not ready_count:
             return
@@ -183,7 +201,7 @@ class BacklogSorter:
             return
         batch = _Batch(size=size, max_kept_count=max_kept_count, leaves_backlog=room < ready_count)
         on_delivery = partial(self._on_delivery, queue.source, batch)
-        subscription = self._context.broker.subscribe(queue.source.queue, size, on_delivery)
+        subscription = self._broker.subscribe(queue.source.queue, size, on_delivery)
         try:
             await wait_for_event(
                 batch.complete_event, FETCH_SECONDS if 2 * size > ready_count else SORT_INTERVAL_SECONDS
@@ -201,16 +219,15 @@ class BacklogSorter:
         if self._is_closed:
             delivery.requeue()
             return
-        context = self._context
         delivery.queue = source.forwarded_from_queue or delivery.queue
         has_memory = self._memory.try_reserve(delivery)
         batch.received_count += 1
-        decoded = decode_or_settle(context, source, delivery, can_accept=has_memory)
+        decoded = self._decoder.decode_or_settle(source, delivery, can_accept=has_memory)
         if not isinstance(decoded, DecodedRequest):
             return
-        request = normalize_request(context, delivery, decoded.request)
+        request = self._decoder.normalize_request(delivery, decoded.request)
         handle = DeliveryHandle(delivery, request.attempt_key, settled=self._settled)
-        message = build_message(context, source, handle, request, decoded.selector)
+        message = self._decoder.build_message(source, handle, request, decoded.selector)
         held = request.durable_options.held
         is_woken = held is not None and held.reservation != "" and held.queue == source.queue
         # A woken job that an instance has deferred returns with its own priority, and would starve behind later wakes.
@@ -224,7 +241,7 @@ class BacklogSorter:
             batch.complete_event.set()
 
     async def _settle(self, message: Message, batch: _Batch, *, must_return: bool) -> None:
-        settlement = self._context.settlement
+        settlement = self._settlement
         delivery = message.handle.delivery
         try:
             await batch.unsubscribed_event.wait()  # or the broker would replace each settled message
@@ -242,7 +259,7 @@ class BacklogSorter:
             settlement.dead_letter_undecodable(delivery, message.source, error, message)
 
     async def _republish(self, message: Message, priority: int | None) -> None:
-        settlement = self._context.settlement
+        settlement = self._settlement
         await settlement.republish(message, message.request, queue=message.source.queue, priority=priority)
         message.handle.delivery.ack()
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq_sidecar.inbound.admission.limits import compute_prefetch, should_resubscribe
+from meshq_sidecar.inbound.admission.prefetch_size import compute_prefetch, should_resubscribe
 from tests.support.harness import Harness, Pod
 
 CALLS, WORK, RESULTS = "meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.results"

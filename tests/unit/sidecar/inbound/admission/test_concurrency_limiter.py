@@ -9,9 +9,9 @@ from meshq.core.traffic.admission import AdmissionReason
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.runtime.clock import ManualClock
 from meshq.settings import load_settings
+from meshq_sidecar.inbound.admission.concurrency_limiter import ConcurrencyLimiter
 from meshq_sidecar.inbound.admission.controller import Admission
-from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
-from meshq_sidecar.inbound.telemetry.load_counters import InboundCounters
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness
 
 

@@ -403,7 +403,7 @@ async def test_job_fails_if_the_store_refuses_its_result_after_the_last_byte(
 async def test_results_that_wait_for_the_store_hold_up_only_their_own_caller(
     harness: Harness, store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.jobs.results.is_storable", lambda result: len(result) < 1000)
+    monkeypatch.setattr("meshq_sidecar.inbound.jobs.result_placer.is_storable", lambda result: len(result) < 1000)
     shop, orders = await start_pair(harness, MESHQ_APP_CONCURRENCY="1")
     mail = await harness.start_client("mail")
 

@@ -1,7 +1,7 @@
 """The sidecar remembers a bounded number of the idempotency keys that it has sent to the app."""
 
 from meshq.runtime.clock import ManualClock
-from meshq_sidecar.inbound.idempotency.recent_keys import RecentKeys
+from meshq_sidecar.inbound.app_io.recent_keys import RecentKeys
 
 
 def test_key_is_remembered_for_half_an_hour() -> None:

@@ -279,7 +279,7 @@ async def test_job_that_always_fails_after_a_new_checkpoint_ends(harness: Harnes
 async def test_crashes_and_interruptions_before_a_new_checkpoint_do_not_count(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.jobs.tracker.MAX_INTERRUPTIONS", 2)
+    monkeypatch.setattr("meshq_sidecar.inbound.jobs.crashes.MAX_INTERRUPTIONS", 2)
     ocr, front = await start_pods(harness, MESHQ_RETRY="2:1s", MESHQ_DRAIN_TIMEOUT="1s")
     job_id = await front.send("ocr")
 

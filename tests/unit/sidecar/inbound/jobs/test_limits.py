@@ -14,7 +14,7 @@ from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import work_destination
 from meshq.interfaces import Delivery, Publication
-from meshq_sidecar.inbound.jobs.limits import queue as held_queue
+from meshq_sidecar.inbound.jobs.limits import held_queue
 from meshq_sidecar.inbound.jobs.limits.lanes import Lanes
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest

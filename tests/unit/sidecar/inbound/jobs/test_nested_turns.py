@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq_sidecar.inbound.jobs.limits import queue as held_queue
+from meshq_sidecar.inbound.jobs.limits import held_queue
 from tests.support.harness import Harness, Pod
 from tests.unit.sidecar.inbound.jobs.test_tenant_backlogs import list_next_starts, start, try_send
 

@@ -12,7 +12,7 @@ from meshq.core.protocol.message import DurableOptions, ErrorReply, Record, Requ
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from meshq.messaging.jobs.signing_keys import SigningKeys
-from meshq_sidecar.inbound.admission.limits import compute_prefetch
+from meshq_sidecar.inbound.admission.prefetch_size import compute_prefetch
 from tests.support.harness import Harness, Pod
 
 WORK = "meshq.orders.v1.work"

@@ -6,8 +6,7 @@ import pytest
 
 from meshq.core.jobs import levels
 from meshq.interfaces import PrioritySupport
-from meshq_sidecar.inbound.jobs.limits import queue as held_queue
-from meshq_sidecar.inbound.jobs.limits import sorter
+from meshq_sidecar.inbound.jobs.limits import held_queue, sorter
 from tests.support.harness import Harness, Pod
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,1 @@
+"""Sends requests to the app: over HTTP, or over the link of an SDK."""

@@ -1,0 +1,1 @@
+"""The layers of subscriptions: filters, traffic splits, and the messages of external AMQP clients."""
