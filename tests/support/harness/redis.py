@@ -173,7 +173,8 @@ class ClientProxy:
         operation = getattr(self._client, method)
         is_store_part = isinstance(self._client, RedisStore) and not callable(operation)
         if is_store_part or isinstance(operation, RedisSubscriptions | RedisReports | RedisBroadcasts):
-            return self._wrap(operation)
+            setattr(self, method, self._wrap(operation))  # so that a test can patch the part that components hold
+            return getattr(self, method)
         if method in ("open", "close") or not inspect.iscoroutinefunction(operation):
             return operation
 

@@ -74,7 +74,9 @@ async def test_async_route_returns_signed_status_url_that_serves_result(tmp_path
 async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     """Return the response that a client gets at the status URL, given this outcome."""
     clock = ManualClock()
-    async_results = AsyncResults(outcome, outcome, SigningKeys(b"secret", "gateway", create_store(clock), clock))
+    async_results = AsyncResults(
+        outcome, outcome, SigningKeys(b"secret", "gateway", create_store(clock).signing_keys, clock)
+    )
     receipt = async_results.build_accepted_response(
         HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", ANONYMOUS, "", []
     )

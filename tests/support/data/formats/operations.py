@@ -210,7 +210,7 @@ async def read_values(harness: Harness, job_ids: Iterable[str]) -> dict[str, Any
         "delegation": await store.jobs.get_delegation("catalog", "shop", DELEGATION_NAME),
         "retry record": msgspec.msgpack.decode(await store.named_values.get_value("retry-record"), type=_RetryRecord),
         "cursor": msgspec.json.decode(await store.named_values.get_value("cursor"), type=Cursor),
-        "schedule pause": await sync_pause(store, "catalog", "daily", known=None),
+        "schedule pause": await sync_pause(store.named_values, "catalog", "daily", known=None),
         "offset": await store.named_values.get_offset("offset"),
         "signing keys": await store.signing_keys.list_signing_keys("catalog"),
         "current versions": {name: service.current for name, service in snapshot.services.items()},

@@ -462,7 +462,7 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
     await store.jobs.put_delegation("catalog", "shop", operations.DELEGATION_NAME, DELEGATION)
     await store.named_values.put_value("retry-record", encode_record(RETRY_RECORD), ttl_seconds=600)
     await store.named_values.put_value("cursor", msgspec.json.encode(CURSOR), ttl_seconds=600)
-    await write_pause(store, "catalog", "daily", SCHEDULE_PAUSE)
+    await write_pause(store.named_values, "catalog", "daily", SCHEDULE_PAUSE)
     await store.named_values.put_offset("offset", 17)
     await store.signing_keys.add_signing_key("catalog", b"key\xff", ttl_seconds=600)
     for service, current in CURRENT_VERSIONS.items():

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from meshq.control.dead_letters.job_records import DeadLetterJobs
+from meshq.store.jobs.search import RedisJobSearch
 from tests.support.harness import Harness
 
 SUBSCRIPTION = "a:paid@1=/a"
@@ -61,16 +62,16 @@ async def test_running_job_survives_although_its_lease_has_expired(harness: Harn
 async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    list_jobs = RedisJobSearch.list_jobs
+    monkeypatch.setattr(
+        RedisJobSearch, "list_jobs", lambda search, query, now: list_jobs(search, query._replace(caller="x"), now)
+    )
     ocr = await harness.start("ocr")
     await harness.start("ocr", "2.0.0")  # so that the held queue is not purged
     shop = await harness.start_client("shop")
     await harness.set_route("ocr", limits=[{"rate": "1/m"}])
     await shop.send("ocr@1")
     (await ocr.app.next_request()).respond(200)
-    list_jobs = harness.store.jobs.list_jobs
-    monkeypatch.setattr(
-        type(harness.store), "list_jobs", lambda _, query, now: list_jobs(query._replace(caller="x"), now)
-    )
     job_ids = [await shop.send("ocr@1"), await shop.send("ocr@1", headers={"Meshq-Delay": "30s"})]
 
     assert await purge(harness, "ocr@1") == 0

@@ -312,7 +312,7 @@ async def retire_with_undeleting_broker(
     clock = SystemClock()
     cache = RegistryCache(create_registry(clock))
     broker = cast(Broker, UndeletingBroker(silent))
-    retirer = VersionRetirer(cache, lambda: broker, listed, clock, lambda: create_store(clock))
+    retirer = VersionRetirer(cache, lambda: broker, listed, clock, lambda: create_store(clock).jobs)
     outcome = await retirer.retire(ServiceMajor("orders", 1))
     await cache.close()
     return outcome, lists

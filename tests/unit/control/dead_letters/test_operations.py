@@ -94,7 +94,7 @@ async def test_another_replica_sees_and_stops_an_operation(harness: Harness):
     (await fail_jobs(harness, 9)).app.respond_with(200)
     replay = asyncio.ensure_future(harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "rate": 1}))
     await asyncio.sleep(2.5)
-    other = DeadLetterOperations(harness.store, harness.clock)
+    other = DeadLetterOperations(harness.store.named_values, harness.clock)
 
     (progress,) = await other.list_recent("orders.v1")
     assert await other.stop("orders.v1", progress.id)

@@ -1,7 +1,7 @@
 """A cancellation by filter covers the jobs that the matching ones send meanwhile."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -33,20 +33,21 @@ async def get_states(harness: Harness, *job_ids: str) -> list[str]:
     return [(await harness.control(f"GET /v1/jobs/{job_id}")).json()["state"] for job_id in job_ids]
 
 
-def run_after_scan(
-    monkeypatch: pytest.MonkeyPatch, is_due: Callable[[JobQuery], object], action: Callable[[], Awaitable[None]]
-) -> None:
-    """Run `action` once, between a scan of the history and the use of its result."""
+@pytest.fixture
+def run_after_scan(monkeypatch: pytest.MonkeyPatch):
+    """Return a function that runs an action once, between a scan of the history and the use of its result."""
     list_jobs = RedisJobSearch.list_jobs
+    pending = {}
 
-    async def list_jobs_slowly(store: RedisJobSearch, query: JobQuery, now_ms: int) -> JobListing:
-        page = await list_jobs(store, query, now_ms)
-        if is_due(query):
-            monkeypatch.setattr(RedisJobSearch, "list_jobs", list_jobs)
-            await action()
+    async def list_jobs_slowly(search: RedisJobSearch, query: JobQuery, now_ms: int) -> JobListing:
+        page = await list_jobs(search, query, now_ms)
+        for is_due in list(pending):
+            if is_due(query):
+                await pending.pop(is_due)()
         return page
 
     monkeypatch.setattr(RedisJobSearch, "list_jobs", list_jobs_slowly)
+    return pending.__setitem__
 
 
 async def test_descendants_of_a_job_that_finishes_after_the_preview_are_cancelled(harness: Harness) -> None:
@@ -71,9 +72,7 @@ async def test_descendants_of_a_job_that_finishes_after_the_preview_are_cancelle
 
 
 @pytest.mark.parametrize("is_child", [False, True], ids=["match", "descendant"])
-async def test_child_that_is_sent_behind_a_scan_is_cancelled(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, is_child: bool
-) -> None:
+async def test_child_that_is_sent_behind_a_scan_is_cancelled(run_after_scan, harness: Harness, is_child: bool) -> None:
     crm = await harness.start("crm", MESHQ_APP_CONCURRENCY="2")
     sender_id, finish = await start_job(await harness.start_client("shop"), crm, "crm", ACME)
     confirmation = await preview(harness, "label=tenant=acme")
@@ -89,15 +88,13 @@ async def test_child_that_is_sent_behind_a_scan_is_cancelled(
         finish()
         await asyncio.sleep(1)
 
-    run_after_scan(monkeypatch, lambda query: query.is_child or not is_child, send_and_finish)
+    run_after_scan(lambda query: query.is_child or not is_child, send_and_finish)
 
     assert (await harness.control(confirmation)).json()["incomplete"] == []
     assert await get_states(harness, sender_id, *child_ids) == ["succeeded", "cancelled"]
 
 
-async def test_newer_matching_job_survives_and_fails_the_command(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_newer_matching_job_survives_and_fails_the_command(run_after_scan, harness: Harness) -> None:
     await harness.start("crm")
     shop = await harness.start_client("shop")
     job_ids = [await shop.send("crm", headers=ACME | DELAYED)]
@@ -105,7 +102,7 @@ async def test_newer_matching_job_survives_and_fails_the_command(
     async def send() -> None:
         job_ids.append(await shop.send("crm", headers=ACME | DELAYED))
 
-    run_after_scan(monkeypatch, lambda query: query.labels, send)
+    run_after_scan(lambda query: query.labels, send)
     result = await harness.cli("jobs", "cancel", "--label=tenant=acme", "--yes")
 
     assert (result.code, "Did not cancel 1 other matching job" in result.out) == (1, True)

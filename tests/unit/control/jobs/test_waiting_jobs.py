@@ -36,7 +36,7 @@ async def read_counts(harness: Harness) -> tuple[str, ...]:
 
 async def test_queues_and_gauges_count_waiting_jobs_until_they_are_cancelled(harness: Harness) -> None:
     shop, _, job_ids = await start_backlog(harness)
-    sampler = harness.sampler(job_store=harness.store)
+    sampler = harness.sampler(job_store=harness.store.jobs)
     await asyncio.sleep(6)
     await sampler.evaluate()
     gauges = get_gauge_values(sampler.get_signal("ocr.v1"))

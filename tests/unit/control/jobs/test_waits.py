@@ -122,7 +122,7 @@ async def test_waiting_job_counts_as_delayed_and_lets_its_service_scale_to_zero(
     if is_repeated:
         await shop.send("reviews", headers={"Idempotency-Key": "k"})
     await harness.set_route("reviews", scale={"min": 0, "idle": "30s"})
-    sampler = harness.sampler(job_store=harness.store)
+    sampler = harness.sampler(job_store=harness.store.jobs)
     for _ in range(12):
         await asyncio.sleep(10)
         await sampler.evaluate()

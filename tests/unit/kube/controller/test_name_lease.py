@@ -15,7 +15,7 @@ async def test_second_cluster_gets_the_name_only_after_the_first_has_stopped(har
     users.has_live_predecessor.return_value = False
 
     async def hold(cluster: Any) -> None:
-        lease = NameLease(cluster, harness.store, users, harness.clock, lambda _: None)
+        lease = NameLease(cluster, harness.store.leases, users, harness.clock, lambda _: None)
         while True:  # noqa: ASYNC110
             await asyncio.sleep(await lease.reconcile())
 

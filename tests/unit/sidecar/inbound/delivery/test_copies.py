@@ -208,7 +208,7 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
                 await asyncio.sleep(0)
         return records
 
-    monkeypatch.setattr(orders.store, "update_jobs", fail_during_read)
+    monkeypatch.setattr(orders.store.jobs, "update_jobs", fail_during_read)
     await asyncio.sleep(5)
 
     assert (await shop.result(job_id)).headers["Meshq-Job-State"] == "cancelled"

@@ -236,7 +236,7 @@ async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
     orders.app.respond_with(200)
     done = harness.store.idempotency.complete_key
     monkeypatch.setattr(
-        orders.store, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
+        orders.store.idempotency, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
     )
     await pay(checkout)
 
@@ -534,7 +534,7 @@ async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
     async def fail(*_: object) -> None:
         raise error
 
-    monkeypatch.setattr(orders.store, method, fail)
+    monkeypatch.setattr(orders.store.idempotency, method, fail)
 
     assert (await pay(checkout)).status == status
     harness.exceptions.remove(error)

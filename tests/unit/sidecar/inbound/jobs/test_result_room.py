@@ -131,7 +131,7 @@ async def test_waiting_jobs_add_no_replicas(harness: Harness) -> None:
         await shop.send("render", "POST /page")
     await asyncio.sleep(20)
 
-    sampler = harness.sampler(job_store=harness.store)
+    sampler = harness.sampler(job_store=harness.store.jobs)
     for _ in range(6):
         await asyncio.sleep(5)
         await sampler.evaluate()

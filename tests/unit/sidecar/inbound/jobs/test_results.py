@@ -454,7 +454,7 @@ async def test_forged_results_do_not_block_real_ones_while_registry_reads_fail(h
 
 async def test_concurrent_invalid_signatures_share_their_reads_of_the_signing_keys(harness: Harness) -> None:
     _, checkout = await start(harness)
-    signing_keys = SigningKeys(b"key", "checkout", checkout.store, harness.clock)
+    signing_keys = SigningKeys(b"key", "checkout", checkout.store.signing_keys, harness.clock)
     harness.faults.latency("store", seconds=0.1)
 
     keys = await asyncio.gather(*(signing_keys.find(lambda _: False) for _ in range(50)))
