@@ -107,7 +107,7 @@ class RedisResultQuotaStore:
     async def move_charges(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], replies: Mapping[str, JobReply]
     ) -> None:
-        """Extend the charges of the results that `updates` have kept, and refund those that they have discarded."""
+        """Count the results that `updates` keep against the quota for longer, and stop counting discarded ones."""
         charges_by_ttl: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
         for job_id, (record, _) in replies.items():
             update = updates.get(job_id)

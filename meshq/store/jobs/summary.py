@@ -1,11 +1,12 @@
 """Keeps a summary of every finished job in memory, because a scan of 200,000 records takes seconds.
 
 Each search first brings the summary up to date (docs/internals/job-record.md#summaries). Writers keep no log of the jobs
-that finish, so the summary is compared with the index itself:
+that finish, so the summary is compared with the index of finished jobs itself:
 
 1. Jobs before the index's first one have been evicted.
 2. Jobs in the stream of revisions have changed since they finished, for example by a replay, and are forgotten.
-3. The index now has every job of the summary. So a block of jobs needs reading only if the index counts more in its range.
+3. What remains can only lack jobs. So Redis counts the index in the range of each block of 256 summarized jobs. If it
+   counts 257, one has finished since, and only that range is read again.
 
 A failover can undo writes, so another server's data is summarized again.
 """

@@ -1,7 +1,7 @@
 -- Acquires the lease on an idempotency key, or returns its state.
 -- KEYS: those of find_entry(), then the key of the retry state.
 -- ARGS: those of find_entry(), then the lease's TTL, the silence after which to take another owner's lease over (0 for
---   never), and whether Redis is full (see ALIASES in scripts.py).
+--   never), and whether Redis is full (see ALIASES in redis/library.py).
 -- Returns one of:
 --   {'new', retry state}       the caller now holds the lease
 --   {'running', lease expiry}  another owner holds it

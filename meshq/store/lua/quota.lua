@@ -1,4 +1,9 @@
--- Prelude of the scripts that account for storage (QUOTA_SCRIPTS in scripts.py). Their keys share the hash tag {quota}.
+-- Prelude of the scripts that account for storage (QUOTA_SCRIPTS in redis/library.py). Their keys share the hash tag
+-- {quota}.
+--
+-- Without a quota, one service's large results could fill Redis, and stop the jobs of all others. To charge data is to
+-- count it against the quota until a given time. A response is pinned while the handler that has asked for it may still
+-- be retried (put_response.lua).
 --
 -- Large results, for as long as they are guaranteed, and pinned responses reserve quota. Cached responses borrow the
 -- remainder, and are evicted when it shrinks.

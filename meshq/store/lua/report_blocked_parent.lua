@@ -1,4 +1,8 @@
 -- Detects a deadlock of parents, whose children's results fill the storage quota that their other children wait for.
+--
+-- The quota holds ten results, and two parents each need eight and have five. Neither can finish, and a waiting parent
+-- keeps its results from expiring. So the younger parent fails, its results expire, and the older one can finish.
+--
 -- A parent is *blocked* if none of its children is working, and one waits for room or is a blocked parent itself.
 -- KEYS: the hash of blocked parents: "<parent's ID> <called service>/<caller>" to
 --   "<held bytes> <needed bytes> <parent's creation time> <expiry time>".

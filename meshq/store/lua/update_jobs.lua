@@ -90,7 +90,8 @@ local function new_batch(history, missed_ms)
   }
 end
 
--- These two list a job if there is room. They return the TTL of its record, or nil if that must not be stored.
+-- These two add a job to its index if there is room. They return the TTL of its record, or nil if that must not be
+-- stored.
 
 local function list_finished(history, batch, id, record, is_new)
   local limits = history.limits

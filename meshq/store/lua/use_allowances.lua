@@ -1,5 +1,12 @@
 -- Applies an action to all allowances of one job. core/jobs/allowances.py explains the terms, and defines the constants that
 -- redis/store_prelude.py adds.
+--
+-- An allowance is one limit's budget for one tenant, and a bucket is its stored state. A job gets all of its allowances
+-- or none: two jobs that each kept one of the two that they need would block each other. A refused job is held, and
+-- marks the bucket as contended, so that new jobs cannot keep overtaking it:
+--
+--   take (refused) -> reserve (by the dispatcher) -> take-woken -> renew ... -> release
+--
 -- KEYS: a hash of the service's buckets, a sorted set of their names by the time at which they can be deleted, and a
 --   sorted set of the names of the freed allowances.
 -- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the job's depth, the
@@ -129,7 +136,8 @@ local function must_give_way(action, bucket)
   return action == 'take' and not bucket[WAS_BRIEF]
 end
 
--- Deeper jobs ignore an ordered job's turn, because it may be waiting for their parent.
+-- Whether the next start is kept for an ordered job. A deeper job goes first anyway: its parent may have the permit
+-- that the ordered job needs, and cannot finish without it.
 local function is_ordered_job_next(bucket, depth)
   return bucket[ORDERED_TURN_UNTIL] > now and depth <= bucket[ORDERED_TURN_DEPTH]
 end

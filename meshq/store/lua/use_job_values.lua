@@ -213,7 +213,8 @@ function apply.verify(verify)
   return 'stale'
 end
 
--- If the value came in time, `finish` has deleted it, or has yet to follow the attempts that have used the values.
+-- Deletes a signal that has arrived after the job's end. One that came in time is either gone already, or the hash
+-- still has #resumed, and `finish` is about to delete it.
 function apply.retract(retract)
   local text = get(retract.name)
   if not text or get('#resumed') then

@@ -1,5 +1,8 @@
--- Whether the result of a success has expired, but no job has stored its key's success. The key may then have a stored
--- response, from a request-reply call or from version 1, which the new submission makes the job's result again.
+-- `accept`: the caller has sent the job, or an operator has replayed it. It can arrive even after the job's end.
+
+-- Whether a succeeded job must be reopened to get its expired result back. If a request-reply call or an older release
+-- has completed its idempotency key, the key has its own copy of the response. The new submission's message then
+-- finds that copy, and stores it as the result without running the app.
 local function may_have_stored_response(stored, accept, job)
   local is_in_time = stored[RESULT_UNTIL_MS] <= accept.created_ms and accept.created_ms < stored[FINISHED_MS] + KEY_TTL_MS
   local is_repeated = accept.submission ~= '' and accept.submission ~= stored[SUBMISSION] and accept.due_ms == 0

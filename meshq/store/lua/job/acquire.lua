@@ -1,3 +1,5 @@
+-- `acquire`: takes the lease for an attempt, if start.lua allows it. A process that dies reports nothing, so this is
+-- also where its expired lease is counted as a crash or an interruption.
 function apply.acquire(stored, command, job)
   local decision, replaced = decide_start(stored, command, job)
   if decision ~= 'start' then

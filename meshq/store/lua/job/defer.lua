@@ -1,3 +1,4 @@
+-- `defer`: records which limit a job waits for. It also recreates the record if Redis has lost it.
 function apply.defer(stored, defer)
   local record = stored
   if not stored then

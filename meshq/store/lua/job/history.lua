@@ -1,7 +1,7 @@
 -- The history of the jobs that one service has sent to another: its indexes, and which records it has room for.
 --
--- An index is a sorted set of `Job.cursor` values. A cursor can outlive its record, whose ID a later job can reuse, so it
--- is valid only if the creation times match.
+-- An index is a sorted set of `ListedJob.cursor` values. A cursor can outlive its record, whose ID a later job can
+-- reuse, so it is valid only if the creation times match.
 local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local WAITING_ENTRY_FORMAT = '%s %d:' .. CURSOR_TIME_FORMAT
 local MIN_LISTED_JOBS = 100
@@ -114,7 +114,7 @@ end
 
 -- Returns whether an evicted job without a stored result, such as a cancelled one, may keep its status for `ttl_ms`.
 --
--- It has no quota, so a purge or a stream of unique jobs could otherwise take the room of all histories and results.
+-- Such a record counts against no quota. A purge of a million jobs could otherwise fill Redis with their records.
 local function reserve_status(history, ttl_ms)
   if ttl_ms == 0 or uses_less_than(SHRINK_FILL) then
     return true

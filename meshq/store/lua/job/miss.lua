@@ -1,3 +1,5 @@
+-- `miss`: a sweep has found no trace of the job's message. If Redis has lost the job's outcome, its caller would
+-- otherwise wait for ever (docs/internals/jobs.md#lost-outcomes).
 function apply.miss(stored)
   if not stored or IS_FINISHED[stored[STATE]] or math.max(stored[LEASE_UNTIL_MS], stored[DUE_MS]) > now then
     return nil

@@ -89,7 +89,7 @@ local function note_submission(record, command)
   end
 end
 
--- Whether the record must outlast a message that may still be delivered, and would then run.
+-- Whether a cancelled job may still have a message in the broker. Without its record, that message would run.
 local function guards_cancellation(record)
   return record[CANCELLED_BY] ~= '' or (record[STATE] == 'cancelled' and record[HAS_DUPLICATES])
 end

@@ -1,5 +1,10 @@
--- Unique jobs. A unique key's entry is "<start of the series> <ID>": its latest unfinished job, and the creation time of
--- the first job that this one has replaced, directly or not, before any of them had started.
+-- `replace`: a new job with a unique key cancels the previous one, unless that has started.
+--
+-- If a document is edited every second, each job would be replaced before it starts, and none would ever run. So jobs
+-- that replace each other form a series, and once that has lasted `max_postponement_ms`, its latest job is left to run.
+--
+-- A unique key's entry is "<start of the series> <ID>": its latest unfinished job, and the creation time of the first
+-- job that this one has replaced, directly or not, before any of them had started.
 
 local function get_unique_entry_key(history, unique_key)
   return history.prefix .. 'unique:' .. unique_key

@@ -1,3 +1,8 @@
+-- `report`: the process with the lease (the holder) renews it, gives it up, or records the job's outcome.
+--
+-- Reports can arrive late. Instance A loses its connection, B takes the job over and succeeds, and then A's "running"
+-- arrives. Applying that would reopen a finished job, so `is_superseded` comes first.
+
 -- Whether a report must be ignored, because the record has a final outcome or another holder.
 local function is_superseded(stored, report)
   local is_final = report.state == 'succeeded' or report.state == 'cancelled'

@@ -1,5 +1,8 @@
--- The order of the jobs with one unique key. Beside the entry of replace.lua, the key has one with the ID of its latest
--- job that has started. A replacement can be lost, but this entry is written with the start, and messages carry their key.
+-- Keeps an older job with a unique key from starting after a newer one. If the `replace` that cancels "index revision
+-- 12" is lost, that job could run after "index revision 14", and overwrite its work.
+--
+-- So beside the entry of replace.lua, the key has one with the ID of its latest job that has started. A replacement can
+-- be lost, but this entry is written with the start, and messages carry their key.
 
 local function set_uniqueness(record, command)
   if command.unique then

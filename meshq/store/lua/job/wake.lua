@@ -1,3 +1,4 @@
+-- `wake`: shows a waiting or retrying job as queued, because its message has been published ahead of its time.
 function apply.wake(stored, wake)
   if not stored or stored[STATE] ~= 'retrying' or stored[NEXT_ATTEMPT] ~= wake.attempt then
     return nil -- the job has resumed already
