@@ -7,8 +7,9 @@ I.371). A concurrency is enforced with *permits*: each running job holds one, wh
 A job that cannot start waits in the held queue, and makes the allowance *contended*, so that new jobs line up behind it.
 The dispatcher reserves the allowances for the next job, and *wakes* it (docs/internals/jobs.md).
 
-A job that waits for another lends its permits to deeper jobs, those that a longer chain of jobs has sent. Keeping them would
-deadlock, and releasing them would let any number of parents start. It lends them to all jobs only if they hold up the awaited one.
+With a concurrency of 1, a parent that kept its permit while it waits for its child would deadlock. If it released the
+permit, any number of parents could start. So it *lends* the permit to jobs of a greater *depth*, which is 0 for a
+top-level job, 1 for its child, and so on. If the awaited job is no deeper and needs the permit, it is lent to all jobs.
 
 store/lua/use_allowances.lua implements these rules.
 """

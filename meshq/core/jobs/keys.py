@@ -1,7 +1,8 @@
 """What is stored for the idempotency key of a job (docs/internals/job-record.md#idempotency-keys).
 
-Most duplicates of a job have its ID, and so share its record. But one with another callback or other credentials has a
-record of its own, a request-reply call has none, and a delayed one can outlast the original's. Two entries cover these:
+A payment must not be made twice because its job was sent twice. Most duplicates of a job have its ID, and so share its
+record. But one with another callback or other credentials has a record of its own, a request-reply call has none, and a
+delayed one can outlast the original's. Two entries cover these:
 
 - Before an attempt, the job *claims* the key. A claim is no lease: it only names the job, whose record shows whether that
   is running.

@@ -1,8 +1,13 @@
-"""Lets the broker put every tenant's first jobs ahead of any tenant's backlog (docs/internals/jobs.md).
+"""Lets the broker put every tenant's first jobs ahead of any tenant's backlog (docs/internals/jobs.md#levels).
 
-The dispatcher gives turns only to the jobs that it has read. So a job is published with a *level*: an AMQP priority
-that falls with the logarithm of the number of jobs that its tenant has sent recently. A wrong level changes only when a
-job is read, so each sender counts for itself.
+The dispatcher can be fair only among the jobs that it has read. If tenant A has sent 100,000 jobs, B's first job would
+go unseen behind them. So a job is published with a *level*: an AMQP priority that falls with the number of jobs that
+its tenant has sent recently. At normal priority:
+
+    the tenant's job   1-2   3-8   9-32   33-128   ...
+    level              14    13    12     11       ...
+
+A wrong level changes only when a job is read, so each sender counts for itself.
 """
 
 from collections.abc import Sequence

@@ -246,7 +246,7 @@ class Read(_Command, frozen=True):
 
 
 class Miss(_Command, frozen=True):
-    """The job is in no queue. A sidecar may have its message, and that sidecar's next command resets the count."""
+    """A sweep has found no trace of the job's message. If a sidecar has it, its next command resets the count."""
 
 
 JobUpdate = Accept | Check | Acquire | Report | Wake | Keep | Discard | Cancel | CancelChildren | Defer | Read | Miss

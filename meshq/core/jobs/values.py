@@ -84,13 +84,13 @@ class Suspend(_Command, frozen=True, kw_only=True):
 
 
 class Confirm(_Command, frozen=True, kw_only=True):
-    """The broker has the message for `attempt`, so the earlier ones of this run are stale."""
+    """Records that the broker has the message for `attempt`, so that this run's earlier ones are dropped as stale."""
 
     run: str
     attempt: int
     due_ms: int
     placeholders: dict[str, str]
-    """They replace these values if the job has waited and has no copy, because it must then wait for its timer anyway."""
+    """Short stand-ins that replace these values to save memory, if the job has no copy. Its timer has the real ones."""
 
 
 class Verify(_Command, frozen=True, kw_only=True):
@@ -160,12 +160,12 @@ def list_placeholders(fields: dict[str, str]) -> dict[str, str]:
 
 
 def get_run(request: Request) -> str:
-    """Return what those of a job's messages have in common whose attempts can be compared."""
+    """Return the name of a *run*: the messages of one submission and replay, whose attempt numbers are comparable."""
     return f"{request.durable_options.submission}:{request.replays}"
 
 
 def fix_times(wait: Wait, fields: dict[str, str], now_ms: int) -> Wait:
-    """Return a wait with the times from the fields after its `Suspend`. It ends now if a value has just arrived."""
+    """Return a wait with the start and the timeout that `Suspend` has stored. It ends now if a value has arrived."""
     timeouts = [fields.get(_TIMEOUT_PREFIX + name, f"{now_ms} {now_ms}").split() for name in wait.timeouts_ms]
     return wait._replace(
         since_ms=min(int(since) for _, since in timeouts), until_ms=min(int(until) for until, _ in timeouts)

@@ -1,1 +1,1 @@
-"""What sending a job needs besides its message: the history, signed IDs, unique keys and schedules."""
+"""Job operations that need the store or the broker: records, cancellation, wakes, unique keys and schedules."""

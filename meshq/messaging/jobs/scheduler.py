@@ -311,7 +311,9 @@ class Scheduler:
     async def _is_previous_run_queued(self, state: _ScheduleState) -> bool:
         """Return whether the previous run is known to be queued for its first attempt.
 
-        Its record is not enough: if Redis has lost the run's outcome, that would stop the schedule permanently.
+        Its record is not enough: if Redis has lost the run's outcome, the record stays `queued`, and the schedule would
+        stop permanently. So unless a backlog explains the wait, this marks the record with a `Miss`. A sidecar that has
+        the message clears the mark. If it is still there at the next due time, the run counts as lost.
         """
         service = state.service
         job_id = state.cursor.last_job_id

@@ -1,8 +1,11 @@
 """Cancels jobs with everything that they have sent, also through descendants that have finished.
 
-A scan of the job history takes time, in which a job can send another one and finish. So a cancellation scans until none of
-the jobs that it *covers* can send another. An operator can access every history. A service can access only the jobs that it
-has sent, and delegates their descendants to the services that have run them (docs/internals/job-record.md#delegations).
+One scan of the job history is not enough. While it runs, job A can send B and finish, and B would escape. So a
+cancellation remembers the jobs whose descendants it must reach, which it is said to *cover*. It waits for them to stop,
+and scans again, until none of them can send another job.
+
+An operator can access every history. A service can access only the jobs that it has sent, so it asks the services that
+have run them to cancel their descendants. That request is a *delegation* (docs/internals/job-record.md#delegations).
 """
 
 import asyncio

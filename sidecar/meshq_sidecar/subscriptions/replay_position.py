@@ -1,8 +1,11 @@
-"""The position of a stream replay, which survives the loss of the store's data.
+"""Keeps the position of a stream replay, even if Redis loses its data.
 
-The position consists of four numbers in the store (Redis): the next offset to copy, the replay's start time, a checksum
-of its configured start, and a fingerprint of the last copied event. Every instance keeps them in memory and, if it has a
-cache, on disk. The leader, which holds the replay's lease and copies the events, writes back any that the store loses.
+A replay copies past events from a stream into a subscription's queue. If Redis forgot after 900,000 events how far the
+replay had got, the app would receive them all again. So every instance keeps a copy of the position in memory and, if
+it has a cache, on disk. The *leader*, which has the replay's lease and copies the events, writes back what Redis loses.
+
+The position consists of four integers, each under its own key: the next offset to copy, the replay's start time, a
+checksum of its configured start, and a fingerprint of the last copied event.
 """
 
 import asyncio
@@ -40,10 +43,11 @@ class ReplayPosition:
         await self._store.put_offset(key, value)
 
     async def refresh(self, *, was_leader: bool) -> list[str]:
-        """Update the copy from the store, and return the keys that the store has lost.
+        """Update this copy from the store, and return the keys that the store has lost.
 
-        With `was_leader`, a stored offset below this instance's own counts as lost too. Any other instance must accept
-        the lower offset, because the leader may have reset it for a recreated event log.
+        Suppose that this copy has the offset 900, and the store has 700. If this instance `was_leader`, nobody else has
+        written since, so a failover has undone its writes: the offset counts as lost, and 900 stays. Any other instance
+        must accept 700, because the leader may have reset the offset for a recreated stream.
         """
         spec = self._spec
         keys = spec.position_keys

@@ -1,7 +1,8 @@
 """Reads a job for a client: at once, after a wait, or as a stream of changes.
 
-A waiter is notified, and polling only covers a lost notification. If the waiter is a job's or an event's handler, it
-frees its slot meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_handlers`).
+Redis announces each change (`notifications`), and polling only covers a lost one. If the client is a job's or an
+event's handler, it would block the job that it waits for by keeping its slot at the app. So it frees its slot
+meanwhile, and learns of the outcome only once it has the slot back (`inbound.jobs.waiting_handlers`).
 """
 
 import json
@@ -267,7 +268,10 @@ class JobWaits:
         return SentJob(id=awaited.id, caller=self._jobs.service, callee=awaited.service, record=as_running(record))
 
     def _assign_handler(self, request: JobRead) -> JobRead:
-        """Attribute a whole wait to one parent, so that the next wait counts for another that has sent the same job."""
+        """Attribute a request that names no handler to one of the parents that have sent the job.
+
+        The next request counts for another of them, so that each gets to free its slot.
+        """
         awaited = self._find_awaited(request)
         if awaited is None or request.attempt_id:
             return request

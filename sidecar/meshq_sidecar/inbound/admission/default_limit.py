@@ -4,8 +4,8 @@ A sidecar could learn an app's capacity only by overloading it. A limit that is 
 that is too high can make it time out and run again. So the default is one job at a time. An app that completes jobs
 quickly gets more, because it could work through that many in a few seconds even if it handled them one by one.
 
-Quick mails say nothing about exports, so a success counts only for its *kind*: its route or its subscription. All work
-without such evidence shares one slot.
+Twenty quick `/mail` jobs must not let twenty slow `/export` jobs start together. So a success counts only for its
+*kind*: its route or its subscription. All work without such evidence shares one slot.
 """
 
 from collections import deque

@@ -4,7 +4,7 @@ A handler that waits for other jobs is *parked*: it gives its slot up, because t
 start. A free slot goes to the first of these lines that may take it:
 
 1. Parked messages that need their slot back.
-2. *Poison candidates*, which were running during two crashes. They run one at a time, to isolate the cause.
+2. *Poison candidates*: messages that were running during two crashes. They run one at a time, to isolate the cause.
 3. Messages with high priority and all others, in turns, so that no prefetched message starves.
 """
 
@@ -78,7 +78,7 @@ class JobLine:
 
     @property
     def is_held_by_route_limit(self) -> bool:
-        """Whether messages are waiting, but none is of a kind that the default limit admits."""
+        """Whether all waiting messages are for routes or subscriptions that have used up their `DefaultJobLimit`."""
         return self.has_waiting_messages and not self._is_concurrency_declared() and self._find_next() is None
 
     @property

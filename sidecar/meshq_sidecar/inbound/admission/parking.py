@@ -1,11 +1,18 @@
-"""Limits the *parked* messages: the jobs and events whose handlers wait for jobs.
+"""Limits the *parked* messages: the jobs and events whose handlers wait for other jobs.
 
-A parked message keeps its request to the app open and its body in memory. If such messages used up either, the awaited jobs
-could never start. So the parked messages of one depth may use half of what the other depths leave: for example, top-level
-jobs half, and then their children a quarter. The share does not depend on the depth itself, which grows without end if a
-job sends its own successor.
+A parked handler frees its slot, but its request to the app stays open and its body stays in memory. With
+MESHQ_APP_MAX_OPEN=100, 100 parked parents would leave no request for their children, and would wait for ever.
 
-Events have a depth of their own, above all jobs. An awaited job counts as deeper than its waiter, whoever has sent it.
+So the parked messages of one *depth* (0 for a top-level job, 1 for its child) may use only half of what the other
+depths leave. Further messages of that depth are delayed before they start:
+
+    parked parents     50 of 100
+    parked children    25 of the other 50
+    grandchildren      can still start
+
+A fixed share per depth would not work, because the depth grows without end if a job sends its own successor.
+
+Events count as depth -1. A job that a parked handler waits for counts as deeper than that handler, whoever has sent it.
 """
 
 from collections import Counter
@@ -50,6 +57,7 @@ class ParkingBudget:
         self._used_shares -= Counter({self._levels.pop(slot): share})  # also drops an empty level
 
     def is_exceeded_for(self, message: Message) -> bool:
+        """Return whether the message's level uses more than half of what the other levels leave."""
         level = self._get_level(message)
         used_share = sum(share for other, share in self._used_shares.items() if other.is_large == level.is_large)
         free_share = max(0, _WHOLE_SHARE - used_share)

@@ -120,8 +120,8 @@ class CallbackBuilder:
 def _awaits_outcome(record: JobRecord | None) -> bool:
     """Return whether the outcome of a job whose result has arrived has yet to be written.
 
-    A job that the broker has dead-lettered fails without a lease (see `jobs.dead_letter_outcomes`). A replayed job without a lease is
-    not waited for, because the result may be that of its earlier run.
+    A job that the broker has dead-lettered fails without a lease (see `dead_letter_outcomes`). A replayed job without a
+    lease is not waited for, because the result may be that of its earlier run.
     """
     if record is None:
         return False

@@ -1,4 +1,9 @@
-"""Keeps a job that kills or outlasts every instance from running for ever."""
+"""Keeps a job that kills or outlasts every instance from running for ever.
+
+A job that exhausts its pod's memory never reports a failure, so the broker would hand it to one instance after another.
+Its record therefore counts the instances that have died or been drained while running it. After repeated crashes, the
+job is a *poison candidate*. An instance runs only one of those at a time, so a further crash costs it an attempt.
+"""
 
 from msgspec.structs import replace
 

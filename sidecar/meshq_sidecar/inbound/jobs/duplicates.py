@@ -63,7 +63,10 @@ class JobDuplicates:
         self._service = service
 
     async def end_claim(self, inner: Serve, message: Message) -> Attempt:
-        """Complete or release the key of a job whose outcome is in its record. Otherwise the next message with it would."""
+        """Complete or release the key of a job whose outcome is in its record.
+
+        If this write is lost, the next message with the key finds the finished record, and ends the claim itself.
+        """
         attempt = await inner(message)
         key = self._jobs.get_key(message)
         decision = attempt.decision
@@ -74,7 +77,7 @@ class JobDuplicates:
             self._guard.end_claim(derive_retry_key(key, hash_credentials(request.headers)), request.id)
         status = None if attempt.outcome is None else attempt.outcome.status
         if request.key_generated and isinstance(decision, Completion):
-            self._guard.end_claim(key, request.id)  # no other body can have it, so its success is enough
+            self._guard.end_claim(key, request.id)  # a generated key cannot be reused with another body
         elif isinstance(decision, Completion | DropRequest) and status is None:
             with suppress(StoreUnavailableError):
                 await self._end_claim_if_finished(key, message)
@@ -86,7 +89,7 @@ class JobDuplicates:
         return attempt
 
     async def _end_claim_if_finished(self, key: IdempotencyKey, message: Message) -> None:
-        """A job continues after the timer of an earlier wait has been dropped."""
+        """End the claim only if the job has ended. The dropped message may be a leftover timer of a waiting job."""
         job_id = message.request.id
         record = await self._job_store.get_job(self._service, message.sender.name, job_id)
         if record is None or record.is_finished:

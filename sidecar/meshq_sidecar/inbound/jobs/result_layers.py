@@ -1,6 +1,7 @@
 """Lets a job succeed only together with its result (docs/internals/job-record.md#room-for-results).
 
-If a finished job's result has no room, the job's message takes it through the delay queues, as its *waiting result*. That
+A job that succeeded without its result would leave its caller with nothing, and a retry would repeat the work. So if
+Redis has no room for a result, the job's message takes it through the delay queues, as its *waiting result*. That
 needs none of this instance's memory, and outlasts the instance, so the job never runs again.
 
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.

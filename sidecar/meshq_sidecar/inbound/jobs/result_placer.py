@@ -84,7 +84,7 @@ class ResultPlacer:
         return self._wait_for_reply(message.sender.name, size, ttl_ms, result_class)
 
     async def _wait_for_reply(self, caller: str, size: int, ttl_ms: int, result_class: ResultClass) -> Room:
-        """This has no `Message`, which an error's traceback would keep in memory."""
+        """Retry until Redis replies. It takes no `Message`, because an error's traceback would keep that in memory."""
         service = self._service
         while True:
             try:

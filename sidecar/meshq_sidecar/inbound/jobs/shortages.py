@@ -1,9 +1,11 @@
-"""Keeps jobs from starting while their results would not fit.
+"""Keeps jobs from starting while their results would not fit into Redis.
 
-The size of a result is unknown until the app has responded. So once a result has left little room, the same caller's jobs
-with a similar path are expected to return as much. All other jobs start as usual.
+If Redis has room for three more exports, starting 100 would leave 97 finished jobs that carry their results around
+the broker. But a result's size is unknown until the app has responded. So once a result has left little room, this
+instance notes a *shortage*: it expects the same size from that caller's jobs with a similar path, such as `/exports/*`,
+and starts only as many as fit. All other jobs start as usual.
 
-Waiting jobs get room in the order of their creation, through a *line* in Redis. The first in line may always start, in case
+The waiting jobs get room oldest first, through a sorted set in Redis, the *line*. The first may always start, in case
 the expectation is wrong. If its result does not fit, it stays first, as a finished job.
 """
 
@@ -32,7 +34,7 @@ MAX_RETURNS_PER_SECOND = 200
 REPORT_SECONDS = 30.0
 PLACE_TTL_SECONDS = 3 * MAX_DELAY_SECONDS
 PATTERNS_PER_LEVEL = 8
-"""After this many shortages of one caller, a further one covers a path's first segment, and then all paths."""
+"""After this many shortages of a caller, a new one covers a whole first segment; after twice as many, all paths."""
 _ANY_PATH: Pattern = ("/",)
 """No segment of a path has a slash."""
 

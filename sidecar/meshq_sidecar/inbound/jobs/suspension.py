@@ -1,4 +1,9 @@
-"""Suspends the jobs that wait or have a long backoff, and drops the timers that they leave (`meshq.core.jobs.values`).
+"""Lets a job wait for days without a running handler, and still resume at once (docs/internals/job-values.md).
+
+A waiting job's message goes through the delay queues, and is called its *timer*. Nothing can take it out of there, so
+an approval that arrives after a minute would go unnoticed until the timer returns, up to a day later. To *suspend* a
+job, this module therefore stores a copy of its message in Redis, which a signal publishes. When the timer finally
+arrives, it is *stale*, and is dropped. A job in a long backoff is suspended too, so that it can be woken.
 
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
 """

@@ -2,7 +2,7 @@
 
 The broker can deliver several messages for one job, for example after a lost confirm, and the job would then run twice.
 But it has only one *record* in Redis. A message starts only with the record's lease (`leases`), and the others are
-turned away.
+*turned away*: dropped if the job has finished, and otherwise delayed in case the running one is lost.
 
 A job passes three layers (middleware around `inner`):
 
@@ -231,7 +231,11 @@ class JobTracker:
             await self._lease_without_attempt(job, attempt.request)
 
     async def _lease_without_attempt(self, job: TrackedJob, request: Request) -> None:
-        """Take the lease of a job that fails without one. A cancellation would otherwise overtake its dead letter."""
+        """Take the lease of a job that fails without having started, for example at its deadline.
+
+        Without a lease, a cancellation would take effect at once, and the job would be both cancelled and
+        dead-lettered.
+        """
         self._job_leases.add(job)
         job.lease_report = replace(
             self._job_leases.build_acquire(job, request).to_report(), attempt=None, is_alone=False
@@ -348,7 +352,7 @@ class JobTracker:
         return (await self.check(message, message.request)).record
 
     async def drop_finished(self, inner: Serve, message: Message) -> Attempt:
-        """Keep the copy of a finished ordered job from blocking its key while it waits for a release that is gone."""
+        """Drop a finished ordered job's copy, which would block its ordering key if it selects a vanished release."""
         turned_away = None
         if message.selector is not None and not message.selector.matches(self._identity.version):
             with suppress(StoreUnavailableError):
@@ -365,9 +369,10 @@ class JobTracker:
         await self._records.try_write(message, replace(update, due_ms=due_ms, result_bytes=attempt.needed_bytes))
 
     def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
-        """End an attempt before it has started.
+        """End an attempt before it has reached the app.
 
-        A redelivered job waits here for one lease period, and so keeps its position and its delivery count. It
+        After an instance's crash, its job is redelivered while the dead instance's lease is still valid. Republishing
+        the job would cost it its position and its delivery count, so it waits here for up to one lease period. It
         occupies the prefetch meanwhile, so the period does not start again if the job is requeued and comes back.
         """
         if not (isinstance(decision, RetryAfterDelay) and message.handle.delivery.redelivered):
@@ -438,7 +443,7 @@ class JobTracker:
         await asyncio.gather(*map(self._interrupt_if_cancelled, cancelled_jobs))
 
     async def _interrupt_if_cancelled(self, job: TrackedJob) -> None:
-        """The cancellation does not apply to a message that would restart the job, or that another holder's precedes."""
+        """Interrupt a cancelled job, unless this message would restart it, or another process has its lease."""
         request = job.message.request
         with suppress(StoreUnavailableError):
             reply = await self.check(job.message, request)
@@ -460,7 +465,7 @@ class JobTracker:
 
 
 def _is_early_wake(request: Request, leased_attempt: int) -> bool:
-    """Return whether a message follows the attempt that has the lease, which is therefore about to give it up."""
+    """Return whether a woken job's message has arrived while the attempt that began the wait still has its lease."""
     return request.durable_options.values is not None and request.attempt > leased_attempt
 
 

@@ -78,7 +78,10 @@ class JobValues:
         return is_unsure or await self._job_data.has_lost_data(self._service) or await self._has_recent_gap()
 
     async def _has_recent_gap(self) -> bool:
-        """A waiting job whose record has no room extends its history's gap each time that it looks for its values."""
+        """Return whether Redis has recently lacked room for a record.
+
+        A waiting job without a record renews its history's gap each time that it polls, so older gaps do not matter.
+        """
         now_ms = self._clock.mesh_ms()
         since_ms = now_ms - 1000 * MAX_POLL_SECONDS
         no_jobs = JobQuery(
@@ -131,7 +134,7 @@ class JobValues:
         return reply.status
 
     async def _retract_if_late(self, job: ListedJob, name: str) -> bool:
-        """The job can end between the read of its record and the write. One with a copy has not."""
+        """Undo a signal if its job has ended since its record was read, and return whether it was undone."""
         record = await self._job_store.get_job(self._service, job.caller, job.id)
         if record is None or not record.is_finished:
             return False

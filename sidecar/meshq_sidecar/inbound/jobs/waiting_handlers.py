@@ -1,10 +1,12 @@
-"""Tracks whether the handler of a job or an event is working or waiting for jobs.
+"""Keeps a handler that waits for other jobs from blocking those jobs.
 
-A handler waits once it follows a pending job. It is then *parked*: it frees its slot, lends its permits to more deeply
-nested jobs, and its timeout stops. Otherwise handlers could keep the jobs that they wait for from starting.
+An app has four slots (concurrent requests). Four parents each send a child job and wait for it, so no child can ever
+start. A concurrency limit's permits can deadlock in the same way. So a handler that waits is *parked*:
 
-The sidecar cannot suspend a handler, but it can withhold what the handler is waiting for. So a handler gets a job's
-outcome only after it has resumed, with its permits and a slot.
+    working --(waits for a pending job)--> parked --(the job ends)--> resuming --(gets permits and a slot)--> working
+
+A parked handler frees its slot, lends its permits to more deeply nested jobs, and its timeout stops. The sidecar cannot
+suspend a handler, but it can withhold the job's outcome, and does so until the handler has resumed.
 
 A request names its handler with `Meshq-Attempt-Id`, because the subscriptions of one event share its message ID.
 """
@@ -126,7 +128,7 @@ class WaitingHandlers:
             parent.add(job_id, service, record.major, is_child=True).poll_count = 1
 
     async def follow(self, job: AwaitedJob) -> None:
-        """Start or continue the wait for a pending job. Requeue the handler if it would hold up a drain in vain."""
+        """Start or continue the wait for a pending job. In a drain, requeue the handler if that job cannot start."""
         job.was_followed = True
         job.handler.wait()
         if job.service != self._identity.service:
@@ -240,7 +242,9 @@ class WaitingHandler:
             self._extender = self._tasks.start(self._extend_results(), "keep the results of awaited jobs")
 
     async def make_way_for(self, job: AwaitedJob) -> None:
-        """Lend the permits to every job if this one needs them, and seems not to be deep enough to borrow them.
+        """Lend the permits to jobs of any depth, if a limit still holds the awaited job after `BORROW_SECONDS`.
+
+        Such a job is probably not nested deeply enough to borrow them, so both would wait for ever.
 
         Raises:
             StoreUnavailableError: The job's record is unavailable.
@@ -326,7 +330,7 @@ class WaitingHandler:
             seconds = min(2 * seconds, max_seconds)
 
     def _describe_block(self, children: list[JobRef], replies: Mapping[str, JobReply]) -> BlockedParent | None:
-        """Return what the job holds and needs, or None if it can continue without more quota."""
+        """Return the quota that this parent's children use and wait for, or None if it can continue without more."""
         room_by_callee: dict[str, HeldRoom] = {}
         waiting_children = []
         now_ms = self._clock.mesh_ms()
@@ -360,7 +364,10 @@ class WaitingHandler:
 
 
 async def _keep_for_retry(store: JobStore, jobs: list[JobRef]) -> None:
-    """Guarantee small results for as long as their keys. Large ones would take the quota from other jobs for that long."""
+    """Keep the small results of a failed attempt's children for as long as their idempotency keys, for the retry.
+
+    Large results expire as usual, because they would take the quota from other jobs for that long.
+    """
     with suppress(StoreUnavailableError):
         await update_jobs(store, jobs, Keep(result_ttl_ms=KEY_TTL_MS, skips_charged=True))
 

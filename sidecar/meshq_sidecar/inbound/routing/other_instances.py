@@ -1,7 +1,20 @@
-"""This instance's *siblings*: the other instances that share its durable queues (docs/internals/routing.md).
+"""Decides which of a service's instances should take a queue's messages (docs/internals/routing.md).
 
-Each partition of ordered work has an *owner*, which should consume it, and *standbys*, which subscribe too. The broker
-activates a standby when the owner is lost. A *side* is one of the two subsets of a traffic split.
+The broker delivers to any consumer, but not every instance may take every message: a canary gets only its share, and a
+job can select a version. An instance that simply passed such a message on could do so for ever, if nobody else can take
+it either. So it first looks up its *siblings*, the other instances that share the queue, in the registry snapshot. A
+*side* is one of the two subsets of a traffic split, `HEAVIER` or `LIGHTER` by weight.
+
+Ordered messages are spread over *partitions*: queues of which the broker lets only one consumer be active. If all
+instances subscribed to all of them, the first to start would get all the work. So each instance computes the same
+assignment from the snapshot, for example:
+
+    partition   owner   standby
+    0           a       c
+    1           b       a
+
+The *owner* should consume the partition. A *standby* subscribes too, so that the broker can activate it as soon as the
+owner is lost. For jobs, each further release also has a standby, because a job can select that release.
 """
 
 from collections.abc import Callable, Collection
@@ -23,7 +36,11 @@ CANDIDATE_COUNT = 3
 
 
 def get_queue_id(source: QueueSource) -> int | None:
-    """Return a queue's entry in `ConsumerStatus.queue_ids`; None if all instances have the queue, or only one can."""
+    """Return the ID by which an instance announces that it consumes this queue (`ConsumerStatus.queue_ids`).
+
+    During a rollout, only some instances may have a new subscription or ordered queue. A queue that all instances have,
+    or only one can have, needs no ID, and gets None.
+    """
     if is_partition_queue(source.queue):
         partition_set, _ = parse_partition_queue(source.queue)
         return partition_set
@@ -60,6 +77,7 @@ class QueueSiblings:
         return self.eligibility.may_take(self._own, selector, side)
 
     def list_takers(self, selector: Selector | None, side: int) -> list[Instance]:
+        """Return the instances that may take a message with this selector, or for this side."""
         return [each for each in self.instances if self.eligibility.may_take(each, selector, side)]
 
     def list_untried(self, selector: Selector | None, tried_releases: Collection[str]) -> list[Instance]:
@@ -154,9 +172,10 @@ class Siblings:
         return self._snapshot_source.snapshot.get_policy(self._cached_instance.service).sticky
 
     def is_candidate(self) -> bool:
-        """Return whether this instance should poll for the tasks that one instance performs for its whole service.
+        """Return whether this instance should compete for the tasks that one instance performs for its whole service.
 
-        It need not if enough instances with lower IDs can, so the cost of polling does not grow with the service.
+        If 100 replicas all polled for the dispatcher's lease, 99 would load Redis in vain. So an instance competes only
+        if fewer than `CANDIDATE_COUNT` suitable ones have lower IDs, or if its snapshot is stale.
         """
         snapshot = self._snapshot_source.snapshot
         own = self._get_instance()

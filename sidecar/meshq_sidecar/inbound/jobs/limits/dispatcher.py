@@ -1,7 +1,14 @@
-"""Wakes each held job when its turn has come. One sidecar per service does this, whatever its app's state.
+"""Returns each held job to its work queue when its limits allow it to start, which is called *waking* it.
 
-To *wake* a job, the dispatcher reserves its allowances and returns it to its work queue. Only the instance that then
-takes the allowances starts the job, so a late, repeated or lost wake cannot break a limit, nor can two dispatchers.
+If 1,000 jobs that wait for a limit of 1/s each retried on a timer, they would flood the broker and start in random
+order. So one sidecar per service, the *dispatcher*, holds them all, whatever its app's state, and repeats:
+
+1. Choose the next *lane*, a list of jobs that need the same limits (`lanes`, `turns`).
+2. Reserve the lane's *allowances* in Redis: its tenant's budget under each limit.
+3. Publish the lane's first job to its work queue.
+
+A reservation only keeps new jobs from taking the budget first. The instance that receives the job asks Redis again
+before it starts it. So a late, repeated or lost wake cannot break a limit, nor can two dispatchers.
 """
 
 import asyncio
@@ -45,13 +52,13 @@ REWRITES_PER_SECOND = 1000
 MAX_HOLD_SECONDS = 3600.0
 """When a held job is republished. An unacknowledged message keeps the broker from truncating the queue's log."""
 MIN_DEMAND_SECONDS = 30.0
-"""A lane's jobs are spread over at least this time, so that a few of them do not ask for a whole high rate."""
+"""For the autoscaler, a lane's jobs are spread over at least this time: 3 jobs under 100/s need 0.1/s, not 100/s."""
 
 _OnChange = Callable[[], None]
 
 
 class JobDispatcher:
-    """One term as a service's dispatcher."""
+    """A service's dispatcher, from winning the election until losing the lease (see `election`)."""
 
     def __init__(
         self,
@@ -148,7 +155,7 @@ class JobDispatcher:
         return max(MIN_POLL_SECONDS, seconds)
 
     async def _enforce_precedence(self) -> None:
-        """Keep new jobs from taking the allowances that held jobs leave unused."""
+        """Keep new jobs from taking an allowance that is being saved for a starving lane (see `turns`)."""
         now = self._clock.monotonic()
         if now < self._contend_at:
             return
@@ -192,7 +199,7 @@ class JobDispatcher:
         return has_progressed
 
     def _size_turn(self, lane: Lane, share: int) -> int:
-        """Return how many jobs a turn wakes: one, or more if the queue's window has as much room for every lane."""
+        """Return how many jobs a turn wakes. `share` is the lane's part of the room in its work queue."""
         return min(lane.turn_size, len(lane.jobs), share)
 
     def _choose_lanes(self, max_count: int) -> dict[Lane, int]:
@@ -229,10 +236,14 @@ class JobDispatcher:
         return refusal
 
     def _choose_priority(self, lane: Lane) -> int | None:
-        """Let a woken job overtake a backlog, unless woken jobs could take all slots from new ones."""
+        """Return the AMQP priority of a woken job, or None for its own.
+
+        Behind a backlog, its reservation could expire unused. So it goes first, unless a stream of woken jobs could
+        then occupy all slots, and starve the jobs in the work queue.
+        """
         if self.sorter.is_sorting(lane.key.queue):  # new jobs get their own turns
             return WAKE_PRIORITY
-        # An instance moves a job to the held queue only when it has a free slot.
+        # A job has just been held. An instance checks limits only when it has a free slot, so slots are not scarce.
         if self._clock.monotonic() - self._queue.last_arrival_at < MAX_POLL_SECONDS:
             return WAKE_PRIORITY
         if lane.key.tightest_concurrency is None:

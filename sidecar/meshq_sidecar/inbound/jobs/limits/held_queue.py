@@ -1,7 +1,12 @@
-"""Gives the dispatcher random access to the held queue, without keeping the jobs' bodies in memory.
+"""Lets the dispatcher take any job out of the held queue, without keeping the jobs' bodies in memory.
 
-Each delivery stays unacknowledged, and its body is dropped. To fetch a job, its delivery is requeued, whereupon the
-broker delivers exactly that message again. A message is acknowledged only after its replacement has been confirmed.
+A queue is read from its head, but the job that may start next can be anywhere in it. Fetching all jobs is no solution
+by itself: 20,000 bodies of 1 MB would exhaust the sidecar's memory. So each delivery stays unacknowledged, and only its
+body is dropped. To get one body back:
+
+    requeue its delivery -> the broker redelivers that message -> publish it to its next queue -> acknowledge it
+
+The acknowledgement follows the publisher confirm, so a crash can duplicate a job, but cannot lose it.
 """
 
 import asyncio
@@ -52,7 +57,7 @@ class Move(NamedTuple):
 
     queue: str
     reservation: str = ""
-    """Set for a wake."""
+    """The token of the job's reservation in Redis. It is set only if the job is being woken."""
     delay_seconds: int = 0
     priority: int | None = None
     """Replaces the job's own priority for this trip."""
@@ -159,7 +164,7 @@ class HeldQueue:
         if self._lanes.job_count > MAX_HELD_JOBS:
             surplus = self._lanes.choose_surplus(job)
             move = self._plan_overflow(surplus)
-            if surplus is job and job.size_bytes <= MAX_MOVING_BYTES // PREFETCH:  # its body is at hand
+            if surplus is job and job.size_bytes <= MAX_MOVING_BYTES // PREFETCH:  # its body is still in memory
                 self._lanes.discard(job)
                 self._tasks.start(self._republish(message, move), "delay a held job")
                 return
@@ -212,7 +217,7 @@ class HeldQueue:
         )
 
     def _plan_overflow(self, job: LimitedJob) -> Move:
-        """Return the trip through the delay queues after which a job's lane should have room for it."""
+        """Choose the delay for a job beyond `MAX_HELD_JOBS`, so that it returns when its lane should have room."""
         assert job.lane is not None
         turn_seconds = self._lanes.turns.get_permitted_turn_seconds(job.lane)
         seconds = int(job.lane.plan_refill(self._clock.monotonic(), MAX_OVERFLOW_DELAY_SECONDS, turn_seconds))

@@ -1,4 +1,14 @@
-"""The dispatcher's index of held jobs. Jobs that need the same allowances form a *lane*, and lanes take turns."""
+"""The dispatcher's index of held jobs.
+
+In a single list, a job whose tenant is at its limit would block all jobs behind it. So jobs that need the same
+allowances (budgets of limits) form a *lane*, and only a lane's first job has to be tried:
+
+    tenant=a:  a1 a2 a3 ... a1000    at its limit, skipped
+    tenant=b:  b1                    next
+
+Serving a lane once is its *turn*, and `turns` decides the order. A lane is *long* if it has over half the average
+number of jobs. When the index is full, the long lanes give up jobs first.
+"""
 
 import asyncio
 import math
@@ -101,10 +111,16 @@ class Lane:
     """When the last job that had no room in the lane is due to return."""
 
     def plan_refill(self, now: float, max_seconds: float, permitted_turn_seconds: float | None) -> float:
-        """Return the seconds after which a job that has no room in the lane should return.
+        """Return the delay in seconds for a job that does not fit into the index.
 
-        Such jobs return at the lane's pace, from the time when it is half empty. So it does not run empty, and few of
-        them find it full again. The pace so far is the second choice, because a lane drains slowly during a burst.
+        If all such jobs returned together, most would have to leave again. If they returned late, the lane would run
+        empty. So the first returns when the lane is half empty, and the others follow at the pace at which it drains.
+
+        Args:
+            now: The monotonic time.
+            max_seconds: The longest delay.
+            permitted_turn_seconds: The time between two jobs that the lane's rate limits allow. If it is None, the
+                observed pace is used, which is too low during a burst.
         """
         turn_seconds = permitted_turn_seconds or (now - self.created_at) / (self.wake_count + 1)
         half_empty_at = now + turn_seconds * len(self.jobs) / 2
@@ -161,10 +177,10 @@ class Lanes:
         self.turns.forget_refusals()
 
     async def nest_labels(self) -> None:
-        """Let a label with many values, such as a document, take turns within one with few, such as a tenant.
+        """Reorder the labels so that the one with the fewest values is outermost: tenants first, then their documents.
 
-        A small difference changes nothing, because all lanes lose their place. Each lane that lacks a label counts as a
-        value, so that a rarely used label stays inside.
+        Reordering costs every lane its place, so it happens only once an outer label has over twice as many values as
+        the next. Each lane that lacks a label counts as a value, so that a rarely used label stays inside.
         """
         value_counts = {
             name: len(self._job_counts_by_label[name]) + self._lane_counts_by_missing_label[name]
@@ -190,7 +206,7 @@ class Lanes:
         return min(self._compare_with_averages(lane)) > 1 / 2
 
     def _compare_with_averages(self, lane: Lane) -> list[float]:
-        """Return the number of jobs in a lane and, if it has several labels, with each of them, in averages."""
+        """Return the lane's length divided by the average. With several labels, add that ratio for each value."""
         ratios = [len(lane.jobs) * len(self._lanes) / self.job_count]
         if len(lane.key.labels) > 1:
             for name, value in lane.key.labels:
@@ -283,7 +299,7 @@ class Lanes:
         """Return the job that has to leave because `new_job` is one too many.
 
         That is the new job, unless its lane is short or has a job of lower priority. A short lane takes the room from
-        a long one, so that every tenant has jobs at hand, in whatever order they were sent.
+        a long one, so that every tenant has jobs in the index, in whatever order they were sent.
         """
         assert new_job.lane is not None
         if self._is_long(new_job.lane):

@@ -1,6 +1,7 @@
 """Starts a job only within the route policy's `limits`, and otherwise moves it to the held queue.
 
-All instances share these rate and concurrency limits through the store (see `meshq.core.jobs.allowances`):
+If each instance counted for itself, three replicas would turn a limit of 10/s into 30/s. So all instances share these
+rate and concurrency limits through the store (see `meshq.core.jobs.allowances`):
 
 - An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
 - A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it, in Redis
@@ -133,7 +134,7 @@ class JobLimiter:
             self._write_in_background(self._build_permit(message, AllowanceAction.UNRESERVE))
 
     def check_record(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        """Turn away a cancelled or duplicate job before it can use up an allowance. Raises `StoreUnavailableError`."""
+        """Stop a cancelled or duplicate job before it can use up an allowance. Raises `StoreUnavailableError`."""
         request = message.request
         limits = self._policy.limits
         is_limited = limits and find_allowances(limits, request.target, request.durable_options.labels)
@@ -143,7 +144,7 @@ class JobLimiter:
         return await self._jobs.try_turn_away(_end_wake(message)) or await inner(message)
 
     async def check_sorted_record(self, inner: Serve, message: Message) -> Attempt:
-        """Like `check_record`, for the sorter, in which no job may wait."""
+        """Like `check_record`, for `sorter`. A job that must wait is republished, because it would block the batch."""
         attempt = await self._run_unless_turned_away(inner, message)
         attempt.retries_in_place = False
         return attempt
@@ -243,7 +244,10 @@ class JobLimiter:
         return permit is not None and permit.depth != BELOW_ALL_DEPTHS
 
     def lend_to_all_if_needed(self, handle: DeliveryHandle, awaited: JobRecord) -> None:
-        """If the job `awaited` needs one of this attempt's permits, let every job use them whenever they are lent."""
+        """Lend this attempt's permits to jobs of any depth, if the job `awaited` needs one of them.
+
+        Normally only deeper jobs may borrow them. A handler that waits for a job of its own depth would wait for ever.
+        """
         permit = self._permits.get(handle)
         needed = find_allowances(self._policy.limits, awaited.path.encode("latin-1", "replace"), awaited.labels)
         if permit is not None and {item.name for item in needed} & {item.name for item in permit.allowances}:
@@ -345,7 +349,7 @@ class JobLimiter:
 
 
 def _end_wake(message: Message) -> Message:
-    """Return a job whose retries have their own priority again, and need a new turn."""
+    """Return the message without its reservation, so that a retry has its own priority and waits like a new job."""
     held = message.request.durable_options.held
     if held is None:
         return message

@@ -1,8 +1,14 @@
-"""Keeps the work queues of a service with a labelled limit short, so that its tenants take turns at the slots.
+"""Keeps one tenant's backlog in a work queue from delaying the other tenants while the app is busy.
 
-A job is ready in a work queue only while no instance has room for it. To *sort* the queue, the dispatcher moves such
-jobs to the held queue, where they join their lanes. Woken jobs have had their turn, so they stay, and a `WakeWindow`
-bounds their number. The instances keep consuming throughout, and nobody has to know how many slots are free.
+Tenant A sends 1,000 jobs, and then B sends one. No limit refuses them, but all slots (the app's concurrent requests)
+are in use, so B's job would wait for all of A's. If a limit names a label, the dispatcher therefore *sorts* the work
+queue: it moves the ready jobs to the held queue, and returns (*wakes*) them a few at a time, tenant by tenant.
+
+    before   work queue: a1 a2 a3 ... a1000 b1
+    after    work queue: a1 b1                     held queue: a2 a3 ... a1000
+
+Sorting leaves the woken jobs in the work queue, and a `WakeWindow` limits their number. The instances keep consuming
+throughout. A job is ready only while none of them can take it, so nobody has to count the free slots.
 """
 
 import asyncio
@@ -30,7 +36,7 @@ from meshq_sidecar.inbound.routing.policy import InboundPolicy
 SORT_INTERVAL_SECONDS = 1.0
 """Half of the 2 s within which a job starts once it can."""
 MAX_SORTED_JOBS = 32
-"""The jobs that a batch takes besides the woken ones. More would take the CPU time that waking and starting jobs needs."""
+"""The jobs in a batch, not counting woken ones. A larger batch would take CPU time from waking and starting jobs."""
 FETCH_SECONDS = 0.1
 """How long a batch waits for most of a queue's jobs, which the instances may have taken since they were counted. A
 smaller batch waits longer, because only a busy broker can delay it."""
@@ -166,7 +172,9 @@ class BacklogSorter:
         ready_count = sum(stats.ready or 0 for stats in await self._broker.stats([queue.source.queue]))
         self._update_window(window, arrived_count=arrived_count, ready_count=ready_count)
         if self._clock.monotonic() >= queue.sort_at:
-            # Beside other jobs, only sorting shows how many woken ones have left. So it must keep up with the window.
+            # More jobs can be woken only once earlier ones are known to have left the queue. Its depth shows that,
+            # unless it has other jobs too: 5,000 ready jobs may include ten woken ones or none. Only a batch can then
+            # count them, so a large window needs frequent batches, or the app would run out of woken jobs.
             has_other_jobs = ready_count > window.wake_count - window.taken_count
             sorts_per_interval = window.size - MIN_WINDOW + 1 if has_other_jobs else 1
             queue.sort_at = self._clock.monotonic() + SORT_INTERVAL_SECONDS / sorts_per_interval
@@ -210,7 +218,7 @@ class BacklogSorter:
             subscription.cancel()
             batch.unsubscribed_event.set()
         await self._tasks.join()
-        if batch.held_count:  # otherwise it may have ended before the last woken job
+        if batch.held_count:  # a job that is not woken has followed, so the batch has seen all woken ones
             self._update_window(queue.window, arrived_count=arrived_count, ready_count=batch.kept_count)
         if batch.held_count and batch.received_count < ready_count:
             queue.sort_at = self._clock.monotonic()
@@ -264,10 +272,13 @@ class BacklogSorter:
         message.handle.delivery.ack()
 
     def _has_unearned_level(self, message: Message) -> bool:
-        """Return whether a job's sender has forgotten jobs of its tenant that still wait.
+        """Return whether a job has a higher AMQP priority than its tenant's backlog justifies.
 
-        A steady stream of such jobs would keep the lanes full, and starve the lower levels. A scheduled run is no such
-        stream, and the scheduler would take it for lost if it stayed in the queue while later jobs start.
+        A sender lowers that priority (`meshq.core.jobs.levels`) by its count of the tenant's recent jobs, which halves
+        every `HALF_LIFE_SECONDS`. A tenant that steadily sends slightly too much thus keeps a high priority, although
+        its backlog grows. Its jobs would keep the lanes full, and the jobs with lower priorities would never be read.
+
+        A scheduled run is exempt: the scheduler would consider it lost if later jobs started before it.
         """
         level = message.handle.delivery.priority
         if level == get_lowest_level(level) or message.request.durable_options.scheduled_ms:

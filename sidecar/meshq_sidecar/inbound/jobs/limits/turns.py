@@ -1,11 +1,24 @@
-"""Decides which lanes get the next turns, without visiting the blocked ones. Times are monotonic, in seconds.
+"""Decides which lanes (see `lanes`) are served next. Times are monotonic, in seconds.
 
-Each lane draws a *ticket* when it appears and after each turn, and the lowest ticket that is not blocked goes next. That
-alone would starve a lane whose allowances are never free together. So a lane that has been overtaken at two of them
-gets precedence at the one that is free less often, which higher tickets then leave unused.
+The basic rule is round-robin. A lane draws a *ticket*, the next number of a counter, when it appears and after each
+*turn*, in which it wakes jobs. The lowest ticket that is not blocked goes next. Three additions prevent failures:
 
-A tenant with a thousand documents must not get a thousand turns. So with several labels, the lanes that share a value
-form a *branch*, which draws tickets like one lane, and divides each of its turns among them.
+1. Starvation. A job needs tenant A's only permit, and a start under a rate that all tenants share. Whenever the permit
+   is free, the rate is used up, and vice versa, because lanes that need only one of them take it at once. So a lane
+   that has been overtaken at both gets *precedence* at the one that is free less often: higher tickets leave that one
+   unused while the lane waits for the other.
+
+2. Unfair shares. A tenant with 1,000 documents has 1,000 lanes, but must not get 1,000 turns. So the lanes with one
+   value of a label form a *branch*, which draws tickets like one lane, and divides each turn among its lanes.
+
+3. Slow polls. Trying thousands of blocked lanes would take too long. So the lanes are the leaves of a tree, and a
+   refusal hides the whole subtree that it applies to, until that allowance is freed or due:
+
+       group              one work queue, depth and set of limits without a label
+         branch           tenant=a
+           lane           tenant=a, document=1
+           lane           tenant=a, document=2
+         branch           tenant=b
 """
 
 import math
@@ -26,7 +39,7 @@ MIN_BRANCH_TURN_SIZE = 2
 
 
 class Group(NamedTuple):
-    """What blocks the lanes of all tenants together."""
+    """The lanes that are blocked together, whatever their tenant: by a full queue, or by a limit without a label."""
 
     queue: str
     depth: int
@@ -35,7 +48,7 @@ class Group(NamedTuple):
 
 
 class Branch(NamedTuple):
-    """What blocks the lanes with one value of a label together."""
+    """The lanes with one value of a label, and the allowances that block them together."""
 
     label: Label
     allowances: tuple[Allowance, ...]
@@ -43,7 +56,10 @@ class Branch(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Line:
-    """The lanes of one depth that need an allowance. Depths are separate, so that no lane keeps a child from starting."""
+    """The lanes of one depth that need one allowance.
+
+    Each depth has its own line, because a child job may borrow a permit that is refused to its parent's depth.
+    """
 
     allowance: Allowance
     last_turn_at: float
@@ -271,7 +287,11 @@ class Turns[LaneT: Hashable]:
         return [line.allowance for line, precedence in self._precedences.items() if precedence.until > self._now]
 
     def _give_precedence_if_starving(self, leaf: _Node, missed: _Line) -> None:
-        """Handle a lane's missed turn. It is starving if it was also overtaken at every allowance that blocks it."""
+        """Give a lane precedence if it is starving, after a later lane has just used the allowance `missed`.
+
+        Waiting for an allowance that earlier lanes use is fair. The lane starves only if later lanes have also used
+        every allowance that blocks it now.
+        """
         blockers = [line for line in leaf.value.lines if line is not missed and line.blocked_until > self._now]
         is_starving = bool(blockers) and all(line.highest_served_ticket > leaf.ticket for line in blockers)
         if not is_starving or leaf.value.group.queue in self._unserved_queues:

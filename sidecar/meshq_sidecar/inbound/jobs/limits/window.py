@@ -1,4 +1,8 @@
-"""Flow control for wakes: how many woken jobs may wait in one work queue. Times are monotonic, in seconds."""
+"""Limits how many woken jobs may wait in one work queue. Times are monotonic, in seconds.
+
+If the dispatcher woke 1,000 of tenant A's jobs at once, B's first job would wait behind them all. If it woke one at a
+time, the app would be idle during each trip through the broker. So the limit, or *window*, follows the app's pace.
+"""
 
 import math
 
