@@ -72,7 +72,7 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
         + f"These run only if --only names them: {', '.join(OPTIONAL_WORKLOADS)}.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add_round_options(parser)
+    add_round_options(parser, can_publish=True)
     parser.add_argument("--seconds", type=float, default=1.5, help="duration of a measurement, after its warm-up")
     parser.add_argument("--count", type=int, default=12_000, help="number of messages in a backlog; a multiple of 100")
     arguments = parser.parse_args()

@@ -42,6 +42,8 @@ CASES = (
     f"{INTERLEAVED}/{MESHQ}",
     f"{GROUPED}/{MESHQ}",
 )
+PAGE_BLOCKS = {f"{scenario}/{MESHQ}": f"backlog-{scenario}" for scenario in (PLAIN, DELAYED, GROUPED)}
+"""The cases that the benchmarks page shows, and the name of each one's block."""
 REDIS_MAXMEMORY = "2gb"
 """As in the chart's production profile. The default has no room for the records of a million jobs."""
 TENANT_RATE = 2
@@ -241,6 +243,7 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[str]]:
         "--tenant-seconds", type=float, default=120, help="longest wait for the new tenant's job (default: %(default)s)"
     )
     parser.add_argument("--time-limit", type=float, default=3600, help="seconds for one case (default: %(default)s)")
+    parser.add_argument("--publish", action="store_true", help=f"update the page with {', '.join(PAGE_BLOCKS)}")
     options = parser.parse_args()
     if options.jobs < TENANTS:
         parser.error(f"--jobs must be at least {TENANTS}")
@@ -267,9 +270,8 @@ def main() -> int:
         start_bystander(settings, Path(folder)) as bystander,
     ):
         redis.config_set("maxmemory", REDIS_MAXMEMORY)
-        print(
-            f"Measured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}, with {page.describe_servers(bench)}."
-        )
+        caption = page.describe_run(bench)
+        print(caption)
         for index, case in enumerate(cases):
             print(f"\n## {case}: {options.jobs:,} jobs\n")
             accepted, started = (JobLog(f"{folder}/{kind}-{index}") for kind in ("accepted", "started"))
@@ -277,7 +279,10 @@ def main() -> int:
             try:
                 outcomes.append(run_case(bench, settings, monitor, case, options))
             finally:
-                print("", *(f"- {line}" for line in monitor.summary), sep="\n", flush=True)
+                summary = "\n".join(f"- {line}" for line in monitor.summary)
+                print(f"\n{summary}", flush=True)
+            if options.publish and case in PAGE_BLOCKS:
+                page.replace_blocks(page.PAGE, {PAGE_BLOCKS[case]: f"\n{summary}\n\n{caption}\n"})
     return 0 if all(outcomes) else 1
 
 

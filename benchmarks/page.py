@@ -22,6 +22,7 @@ from tests.support import ROOT
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
 PLOT = ROOT / "docs" / "images" / "benchmark-calls.svg"
 SIZING_GUIDE = ROOT / "docs" / "operate" / "size-sidecars.md"
+README = ROOT / "README.md"
 PLOTTED_WORKLOAD = "concurrent"
 
 
@@ -52,6 +53,10 @@ def describe_servers(bench: BenchEnvironment) -> str:
         info = client.info("server")
     store = f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info['redis_version']}"
     return f"three RabbitMQ {rabbitmq} nodes, and {store}"
+
+
+def describe_run(bench: BenchEnvironment) -> str:
+    return f"Measured on {time.strftime('%Y-%m-%d')}, on {describe_hardware()}, with {describe_servers(bench)}."
 
 
 def describe_setup(bench: BenchEnvironment, rounds: int) -> str:
@@ -104,23 +109,18 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
 
 def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSidecar, setup: str) -> None:
     """Write the page's tables, its plot, the sizing guide and the README's table from a run of all default workloads."""
-    summary = report.format_overview(samples)
-    blocks = {
-        "summary": summary,
-        "setup": setup,
-        "idle": str(idle),
-        "ratios": report.format_key_ratios(workloads, samples),
-    }
+    blocks = {"setup": setup, "idle": str(idle)}
     blocks |= {workload.name: report.format_workload(workload, samples) for workload in workloads}
     # The site's Markdown parser needs a blank line between a comment and a table or list.
     replace_blocks(PAGE, {name: f"\n{content}\n" for name, content in blocks.items()})
     replace_blocks(SIZING_GUIDE, {"sizing": f"\n{report.format_sizing(workloads, samples)}\n"})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
-    caption = (
-        f"Each range covers {max(map(len, samples.values()))} rounds on {describe_hardware()}, which all processes share, "
-        "including three RabbitMQ nodes. Each call through meshq passes two sidecars, with TLS, and no other task queue "
-        "uses TLS. A job returns its 256-byte body, and meshq's worker is a FastAPI app. Taskiq and BullMQ keep their queue "
-        "in one Redis, without replication: see [each system's guarantees](docs/reference/benchmarks.md#jobs-and-events). "
-        f"An idle sidecar has {idle.private_mb:.0f} MB of private memory."
+    replace_blocks(README, {"benchmarks": f"{report.format_overview(samples)}\n\n{_format_caption(samples, idle)}"})
+
+
+def _format_caption(samples: Samples, idle: report.IdleSidecar) -> str:
+    return (
+        f"Measured on {describe_hardware()}, which all processes share, including three RabbitMQ nodes. A range gives the "
+        f"lowest and the highest of {max(map(len, samples.values()))} rounds, and a single time or rate is their median. "
+        f"The restart runs once. An idle sidecar has {idle.private_mb:.0f} MB of private memory."
     )
-    replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})

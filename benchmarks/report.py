@@ -154,7 +154,7 @@ def format_workload(workload: Workload, samples: Samples) -> str:
 
 
 def format_overview(samples: Samples) -> str:
-    """Format the summary for the README and the benchmarks page: what meshq gives, and then what that costs.
+    """Format the summary for the README: what meshq gives, and then what that costs.
 
     Each figure is the range of the rounds.
     """

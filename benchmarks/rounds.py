@@ -197,7 +197,7 @@ def add_revision(workloads: Sequence[Workload], revision: Path | None) -> list[W
     return [replace(workload, cases=dict(copy_cases(workload))) for workload in workloads]
 
 
-def add_round_options(parser: argparse.ArgumentParser) -> None:
+def add_round_options(parser: argparse.ArgumentParser, *, can_publish: bool) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seed", type=int, default=7, help="seed of the shuffled order")
     parser.add_argument(
@@ -208,7 +208,8 @@ def add_round_options(parser: argparse.ArgumentParser) -> None:
     )
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--only", help="comma-separated list of WORKLOAD or WORKLOAD/CASE; the baseline always runs")
-    scope.add_argument("--publish", action="store_true", help="write the results into the documentation")
+    if can_publish:
+        scope.add_argument("--publish", action="store_true", help="write the results into the documentation")
 
 
 def list_cases(workloads: Sequence[Workload]) -> str:

@@ -10,12 +10,13 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from statistics import median, quantiles
+from typing import NamedTuple
 
 import uvloop
 from aiohttp import ClientSession, TCPConnector, web
 from redis import Redis
 
-from benchmarks import mesh, page
+from benchmarks import mesh, page, report
 from benchmarks.measure import Host, build_body
 from benchmarks.rounds import start_environment
 from tests.support.servers.processes import free_port
@@ -26,6 +27,15 @@ REDIS_MAXMEMORY = "512mb"
 """The chart's default."""
 GOAL_RATIO = 2.0
 BODY = build_body(256)
+
+
+class Result(NamedTuple):
+    job_count: int
+    empty_mib: tuple[float, float]
+    """The memory of Redis and of the largest broker node, before the first job."""
+    full_mib: tuple[float, float]
+    plain_ms: list[float]
+    signal_ms: list[float]
 
 
 class Reviews:
@@ -73,8 +83,7 @@ def read_memory(redis: Redis) -> tuple[float, float]:
     return redis.info("memory")["used_memory"] / 2**20, max(Host.rss_mb(pid, "RssAnon") for pid in Host.server_pids())
 
 
-async def run(settings: dict[str, str], redis: Redis, job_count: int, sample_count: int) -> float:
-    """Print the measurements, and return the ratio of a signal's median latency to a plain job's."""
+async def run(settings: dict[str, str], redis: Redis, job_count: int, sample_count: int) -> Result:
     headers = {"Meshq-Api": "1"}
     async with ClientSession(headers=headers, connector=TCPConnector(limit=0), raise_for_status=True) as session:
         app = Reviews(session)
@@ -107,25 +116,36 @@ async def run(settings: dict[str, str], redis: Redis, job_count: int, sample_cou
                 f"{job_count:,} jobs have begun to wait, at {job_count / (time.monotonic() - started_at):.0f} a second"
             )
             await asyncio.sleep(10)
-            for name, empty, full in zip(("Redis", "Largest broker node"), empty_mib, read_memory(redis), strict=True):
-                print(
-                    f"{name}: from {empty:.0f} to {full:.0f} MiB, or {(full - empty) * 2**20 / job_count:.0f} bytes a job"
-                )
+            full_mib = read_memory(redis)
 
             plain_ms, signal_ms = [], []
             for job_id in job_ids[:: max(1, job_count // sample_count)]:
                 plain_ms.append(await measure_latency(app, lambda: send("/plain")))
                 signal_ms.append(await measure_latency(app, partial(app.put, job_id, "approval")))
         await runner.cleanup()
-    for name, latencies in (("Submission to handler", plain_ms), ("Signal to handler", signal_ms)):
-        print(f"{name}: median {median(latencies):.1f} ms, p99 {quantiles(latencies, n=100)[-1]:.1f} ms")
-    return median(signal_ms) / median(plain_ms)
+    return Result(job_count, empty_mib, full_mib, plain_ms, signal_ms)
+
+
+def format_result(result: Result) -> str:
+    memory_rows = [
+        (name, f"{empty:,.0f} MiB", f"{full:,.0f} MiB", f"{(full - empty) * 2**20 / result.job_count / 1000:.1f} kB")
+        for name, empty, full in zip(("Redis", "Largest broker node"), result.empty_mib, result.full_mib, strict=True)
+    ]
+    latency_rows = [
+        (name, f"{median(latencies):.1f}", f"{quantiles(latencies, n=100)[-1]:.1f}")
+        for name, latencies in (("From a plain job's submission", result.plain_ms), ("From a signal", result.signal_ms))
+    ]
+    memory_heading = ("Memory", "Before", f"With {result.job_count:,} waiting jobs", "For each job")
+    memory_table = report.format_table(memory_heading, memory_rows)
+    latency_table = report.format_table(("Time to the handler", "Median (ms)", "p99 (ms)"), latency_rows)
+    return f"{memory_table}\n\n{latency_table}"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--jobs", type=int, default=100_000)
     parser.add_argument("--signals", type=int, default=500, help="number of jobs whose latency is measured")
+    parser.add_argument("--publish", action="store_true", help="update the tables on the benchmarks page")
     options = parser.parse_args()
     with (
         start_environment(seconds=0, is_tuned=False) as bench,
@@ -133,10 +153,13 @@ def main() -> int:
         mesh.new_mesh(bench) as settings,
     ):
         redis.config_set("maxmemory", REDIS_MAXMEMORY)
-        print(
-            f"Measured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}, with {page.describe_servers(bench)}."
-        )
-        ratio = uvloop.run(run(settings, redis, options.jobs, options.signals))
+        caption = page.describe_run(bench)
+        result = uvloop.run(run(settings, redis, options.jobs, options.signals))
+    text = f"{format_result(result)}\n\n{caption}"
+    print(text)
+    if options.publish:
+        page.replace_blocks(page.PAGE, {"waits": f"\n{text}\n"})
+    ratio = median(result.signal_ms) / median(result.plain_ms)
     print(f"A signal takes {ratio:.2f} times as long as a plain job (goal {GOAL_RATIO:g})")
     return 0 if ratio <= GOAL_RATIO else 1
 

@@ -1,11 +1,22 @@
 """`make bench SUITE=features`: time each feature through each interface, against a plain baseline.
 
-docs/reference/benchmarks.md, "Features" describes the method, and benchmarks/features/table.py lists the cases.
+The first row of a table is its baseline: the same work without meshq, without the feature, or at a tenth of the size.
+benchmarks/features/table.py lists the cases.
+
+- The mesh has three broker nodes and TLS, a gateway, a control plane, and an object store in a directory. Its apps are a
+  FastAPI application under uvicorn, and a `Service` with the same routes. Their sidecars have a concurrency of 64.
+- The client uses aiohttp or the SDK, and checks every result. A body is 256 bytes of JSON unless the table gives a size.
+- A short operation is repeated for --seconds after a warm-up. A command or a batch runs once in each round.
+- The time is the elapsed time per operation. With 32 concurrent operations, it is the inverse of their rate.
+- The CPU ratio covers all processes, including the client and the servers' idle load. In a table that compares two sizes,
+  a ratio above 10 means that the cost grows faster than the size.
+
+A direct call to an application that does nothing is far cheaper than a real request, so read its ratios together with the
+times. With AGAINST, a feature that the other revision lacks is skipped.
 """
 
 import argparse
 import sys
-import time
 from collections.abc import Sequence
 from functools import partial
 from statistics import median
@@ -56,17 +67,8 @@ def main() -> None:
     print(f"The sidecars log to {LOG}", file=sys.stderr)
     with start_environment(arguments.seconds) as bench:
         samples = run_rounds(bench, workloads, arguments.rounds, arguments.seed)
-        caption = (
-            f"Measured on {time.strftime('%Y-%m-%d')}, in {arguments.rounds} rounds on {page.describe_hardware()}, "
-            f"with {page.describe_servers(bench)}."
-        )
-
-        def format_results(selected: Sequence[Workload]) -> str:
-            return "\n\n".join([*(format_workload(workload, samples) for workload in selected), caption])
-
-        print(f"\n{format_results(workloads)}", flush=True)
-        if arguments.publish:
-            page.replace_blocks(page.PAGE, {"features": f"\n{format_results(build_workloads(None))}\n"})
+        tables = [format_workload(workload, samples) for workload in workloads]
+        print("", *tables, f"{page.describe_run(bench)} Rounds: {arguments.rounds}.", sep="\n\n", flush=True)
 
 
 def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
@@ -76,7 +78,7 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
         epilog=list_cases(build_workloads(None)),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add_round_options(parser)
+    add_round_options(parser, can_publish=False)
     parser.add_argument("--seconds", type=float, default=0.4, help="how long a short operation is repeated")
     arguments = parser.parse_args()
     workloads = build_workloads(arguments.against)

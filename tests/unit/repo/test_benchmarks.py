@@ -1,6 +1,7 @@
 """The parts of benchmarks/ that select cases and compute the published figures. They need no servers."""
 
 import inspect
+import re
 import subprocess
 import sys
 from itertools import count
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import page, report
+from benchmarks import backlog, page, report, waits
 from benchmarks.__main__ import DEFAULT_WORKLOADS
 from benchmarks.features.__main__ import format_workload
 from benchmarks.features.rig import build_workloads, has_attribute
@@ -93,14 +94,41 @@ def test_overview_gives_the_range_of_the_rounds():
     assert "| 0.5-2.0 ms | Celery 0.5-2.0 ms," in overview
 
 
-def test_page_has_a_place_for_every_table(tmp_path):
+def test_page_has_exactly_the_blocks_that_the_suites_write(tmp_path):
     copy = tmp_path / "page.md"
     copy.write_text(page.PAGE.read_text())
-    names = [*(workload.name for workload in DEFAULT_WORKLOADS), "summary", "setup", "idle", "ratios", "features"]
+    names = [*(workload.name for workload in DEFAULT_WORKLOADS), *backlog.PAGE_BLOCKS.values()]
+    names += ["setup", "idle", "streaming", "overload", "overload-cpu", "bodies", "waits"]
 
     page.replace_blocks(copy, dict.fromkeys(names, "A table"))
 
-    assert copy.read_text().count("A table\n") == len(names)
+    text = copy.read_text()
+    assert sorted(re.findall(r"^<!-- (\S+) -->\nA table$", text, re.MULTILINE)) == sorted(names)
+    assert text.count("<!-- /") == len(names)
+    assert "--:|" not in text, "a table of results is outside the blocks"
+
+
+def test_default_suite_rewrites_the_page_the_sizing_guide_and_the_readme(tmp_path, monkeypatch):
+    for name in ("PAGE", "SIZING_GUIDE", "README"):
+        monkeypatch.setattr(page, name, getattr(page, name).copy_into(tmp_path))
+    monkeypatch.setattr(page, "_write_plot", lambda workload, samples: None)
+    monkeypatch.setattr(page, "describe_hardware", lambda: "an abacus")
+    samples: Samples = {}
+    for workload in DEFAULT_WORKLOADS:
+        samples |= build_samples(workload.name, {key: [500, 2000, 1000] for key in workload.cases})
+
+    page.publish(DEFAULT_WORKLOADS, samples, report.IdleSidecar(40, 60, 42, 1), "The setup")
+
+    assert "| Dramatiq | 1,000 (500-2,000) |" in page.PAGE.read_text()
+    assert "| 200 | 0m | `50m` | 1m |" in page.SIZING_GUIDE.read_text()
+    assert "Measured on an abacus" in page.README.read_text()
+
+
+def test_waiting_jobs_table_gives_the_memory_of_each_job():
+    text = waits.format_result(waits.Result(100_000, (3, 100), (203, 200), [10, 10, 10], [20, 20, 20]))
+
+    assert "| Redis | 3 MiB | 203 MiB | 2.1 kB |" in text
+    assert "| From a signal | 20.0 | 20.0 |" in text
 
 
 def test_header_placeholders_give_new_values_and_a_fixed_set_of_keys():
