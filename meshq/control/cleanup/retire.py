@@ -32,7 +32,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.topology import parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot, select_pauses
-from meshq.interfaces import Broker, Clock, QueueStats, Store
+from meshq.interfaces import Broker, Clock, JobStore, QueueStats
 
 DEFAULT_IDLE_MS = 3_600_000
 """The default time for which a version must have received no calls before it can be retired."""
@@ -82,7 +82,7 @@ class VersionRetirer:
     get_broker: Callable[[], Broker]
     list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
     clock: Clock
-    get_store: Callable[[], Store]
+    get_store: Callable[[], JobStore]
 
     async def preview(self, version: ServiceMajor, min_idle_ms: int) -> Retirement:
         """Return the obstacles to retiring the version, and the queues that would be deleted. Nothing is changed."""
@@ -105,9 +105,7 @@ class VersionRetirer:
         live_stats = add_overflows(live_stats, await self.registry_cache.get_overflows([version.service]))
         callers = await self.registry_cache.registry.reports.get_callers(version.service)
         now_ms = _estimate_registry_time_ms(snapshot, self.clock)
-        job_counts = await self.get_store().jobs.count_waiting_jobs(
-            JobQuery(service=version.service), now_ms - DUE_GRACE_MS
-        )
+        job_counts = await self.get_store().count_waiting_jobs(JobQuery(service=version.service), now_ms - DUE_GRACE_MS)
         since_ms = now_ms - min_idle_ms
         obstacles = [
             *find_instance_obstacles(version.major, service),
