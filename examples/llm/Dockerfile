@@ -2,7 +2,7 @@
 ARG PYTHON=python:3.15-slim
 FROM ${PYTHON}
 
-RUN pip install --no-cache-dir "fastapi>=0.171" "uvicorn>=0.59"
+RUN pip install --no-cache-dir "fastapi>=0.173" "uvicorn>=1.0"
 WORKDIR /llm
 COPY --chown=65532:65532 *.py ./
 COPY --chown=65532:65532 static static

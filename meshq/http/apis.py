@@ -38,9 +38,7 @@ def create_app(title: str, **options: Any) -> FastAPI:
     defaults: dict[str, Any] = {
         "version": __version__,
         "openapi_url": None,
-        # These pages load their scripts from a CDN.
-        "docs_url": None,
-        "redoc_url": None,
+        "docs": None,  # these pages load their scripts from a CDN
         "redirect_slashes": False,
         "telemetry": {"tracing": False, "metrics": False, "logs": False, "auto_configure": False},
     }

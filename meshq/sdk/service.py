@@ -24,7 +24,7 @@ from typing import Annotated, Any, Literal, NoReturn, Self, overload
 from fastapi import APIRouter, Depends, FastAPI, Request, Response, params
 from starlette.middleware.body_limit import MAX_BODY_SIZE_SCOPE_KEY
 from starlette.requests import HTTPConnection
-from starlette.routing import Match
+from starlette.routing import BaseRoute, Match
 from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.http.messages import get_header
@@ -125,6 +125,7 @@ class Service(FastAPI):
         """The subscriptions of the event handlers, by name."""
         self._event_handlers: list[EventHandler] = []
         self._upgrades: list[Upgrade] = []
+        self._docs_routes: list[BaseRoute] = options["docs"].routes if options.get("docs") else []
         try:
             self._app_token = parse_token(os.environ.get("MESHQ_APP_TOKEN", "")).encode()
         except ValueError as error:
@@ -411,8 +412,7 @@ class Service(FastAPI):
             return False
         if scope["path"].startswith(EVENTS_PATH):
             return True
-        results = (route.matches(dict(scope)) for route in self.router.routes)
-        return any(match is Match.FULL for match, _ in results)
+        return _matches_any(self.router.routes, scope) and not _matches_any(self._docs_routes, scope)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection. Requests that do not come over the link are authenticated first."""
@@ -621,6 +621,10 @@ async def _handle_problem(request: Request, error: Exception) -> Response:
 async def _handle_unexpected_exception(request: Request, error: Exception) -> Response:
     """Respond to an unhandled exception. It may be a Problem, because Starlette routes middleware errors here."""
     return problem_response(get_intended_problem(error) or build_handler_failure(error))
+
+
+def _matches_any(routes: list[BaseRoute], scope: Scope) -> bool:
+    return any(route.matches(dict(scope))[0] is Match.FULL for route in routes)
 
 
 def _is_from_own_host(scope: Scope) -> bool:

@@ -5,10 +5,11 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any
 
 import pytest
 from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Request
+from fastapi.docs import Scalar
 from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
@@ -296,3 +297,14 @@ def test_types_that_fastapi_resolves_later_or_ignores_are_accepted() -> None:
     class Later(BaseModel): ...
 
     assert TestClient(orders).post("/", json=[[{}], []]).json() == 2
+
+
+@pytest.mark.parametrize("options", [{}, {"docs": Scalar()}])
+def test_documentation_pages_do_not_count_as_routes(options: dict[str, Any]) -> None:
+    service = Service("orders", **options)
+    service.add_api_route("/orders", lambda: None)
+
+    paths = ["/docs", "/openapi.json", "/orders"]
+    matches = [service.has_route({"type": "http", "method": "GET", "path": path, "headers": []}) for path in paths]
+
+    assert matches == [False, False, True]
