@@ -15,7 +15,7 @@ ACK_LINGER_SECONDS = 1.0
 """Time to keep a channel open after its last acknowledgement.
 
 A channel forwards acknowledgements to a quorum queue 32 at a time, and closing the channel discards those not yet
-forwarded. In a test on RabbitMQ 3.10, closing immediately after 300 acknowledgements requeued 268 of the messages.
+forwarded. The broker would then deliver their messages again.
 """
 QUORUM_COMMANDS_SOFT_LIMIT = 32
 """The number of unconfirmed commands that a channel sends to a quorum queue before it buffers further ones.

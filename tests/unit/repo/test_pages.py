@@ -131,6 +131,7 @@ def test_folders_and_files_in_the_code_tours_map_exist() -> None:
     sections = read_sections(ROOT / "docs/internals/code-tour.md", prefix="### ")
     roots = {
         "The sidecar": "sidecar/meshq_sidecar",
+        "The inbound side": "sidecar/meshq_sidecar/inbound",
         "Sending, servers and rules": "meshq",
         "Programs and the SDK": "meshq",
     }
@@ -138,7 +139,9 @@ def test_folders_and_files_in_the_code_tours_map_exist() -> None:
     for heading, root in roots.items():
         for folders, text in re.findall(r"^\| (`.+?) \| (.+)", sections[f"### {heading}"], re.MULTILINE):
             paths = [ROOT / root / folder for folder in re.findall(r"`(.+?)`", folders)]
-            missing += [str(path) for path in paths if not path.is_dir()]
+            missing += [str(path) for path in paths if not path.exists()]
+            if not paths[0].is_dir():
+                continue
             for name in re.findall(r"`([a-z][\w/]*)`", text):
                 if not any((path / name).is_dir() or (path / f"{name}.py").exists() for path in paths):
                     missing.append(f"{folders}: {name}")

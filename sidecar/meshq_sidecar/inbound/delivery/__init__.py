@@ -1,1 +1,1 @@
-"""A message from its delivery to its settlement: decoding, the sender's identity, retries and dead letters."""
+"""A message from its delivery to its settlement: its attempts, retries and dead letters."""

@@ -1,1 +1,1 @@
-"""Processes each `Idempotency-Key` once. `guard` decides, and `layer` applies that to jobs and events."""
+"""Processes each `Idempotency-Key` once. `guard` decides, and `deduplicate_messages` applies that to jobs and events."""

@@ -1,1 +1,1 @@
-"""Runs the messages that share an ordering key one at a time, also through retries and a change of instance."""
+"""Keeps the order of a key's messages through retries, even if another instance takes them over."""
