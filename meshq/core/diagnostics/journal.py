@@ -8,7 +8,7 @@ Failures are stored separately: they are looked up most often, and thousands of 
 import re
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import chain
+from itertools import batched, chain
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -277,8 +277,7 @@ class Journal:
         )
         for entries in buffers:
             copied_entries: list[_Entry] = list(entries)  # entries are added between yields
-            for start in range(0, len(copied_entries), SCAN_BATCH_SIZE):
-                batch = copied_entries[start : start + SCAN_BATCH_SIZE]
+            for batch in batched(copied_entries, SCAN_BATCH_SIZE, strict=False):
                 yield [_as_json(entry, to_mesh_ms) for entry in batch if matches_id(entry.id, message_id)]
 
 

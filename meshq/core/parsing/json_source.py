@@ -2,6 +2,7 @@
 
 import json
 import re
+from itertools import batched
 
 _DECODER = json.JSONDecoder()
 _SEPARATORS = re.compile(r"[ \t\r\n,:]*")
@@ -21,8 +22,7 @@ def split_json_items(text: str) -> list[str]:
 
 def split_json_members(text: str) -> dict[str, str]:
     """Map each name in a valid JSON object to the source text of its value."""
-    items = split_json_items(text)
-    return {json.loads(items[index]): items[index + 1] for index in range(0, len(items), 2)}
+    return {json.loads(name): value for name, value in batched(split_json_items(text), 2, strict=True)}
 
 
 def _skip_separators(text: str, position: int) -> int:

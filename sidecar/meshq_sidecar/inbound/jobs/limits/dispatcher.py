@@ -15,9 +15,9 @@ import asyncio
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import batched
 from secrets import token_hex
 
 from msgspec.structs import replace
@@ -160,8 +160,7 @@ class JobDispatcher:
         if now < self._contend_at:
             return
         self._contend_at = now + CONTEND_INTERVAL_SECONDS
-        remaining = iter(self._turns.list_allowances_with_precedence())
-        while allowances := list(islice(remaining, MAX_LANES_PER_ROUND)):
+        for allowances in batched(self._turns.list_allowances_with_precedence(), MAX_LANES_PER_ROUND, strict=False):
             await self._limit_store.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
 
     async def _start_pass(self) -> None:
@@ -276,8 +275,7 @@ class JobDispatcher:
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
             self._return_unserved_jobs()
-            remaining = iter(self.lanes.list_jobs())
-            while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
+            for jobs in batched(self.lanes.list_jobs(), MAX_UPDATES_PER_WRITE, strict=False):
                 with suppress(StoreUnavailableError):
                     await self._rewrite_records(jobs)
                 for job in jobs:
@@ -309,7 +307,7 @@ class JobDispatcher:
             return SLOT_DESCRIPTION
         return lane.key.allowances[0].description
 
-    async def _rewrite_records(self, jobs: list[LimitedJob]) -> None:
+    async def _rewrite_records(self, jobs: Sequence[LimitedJob]) -> None:
         """Restore the records that Redis may have lost. Return cancelled and expired jobs for an instance to settle."""
         updates_by_caller: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
         for job in jobs:
