@@ -22,6 +22,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.delivery.appointments import AppointmentKey, AppointmentStatus, GrantDecision, Ledger, decide_grant
 from meshq.core.http.streams import BodyStream
 from meshq.core.protocol import frames
@@ -136,7 +137,7 @@ class Holder:
         """There is no appointment yet, so each key has the number of the claimed copy instead."""
         self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
         self._kept_bytes = 0
-        self._evicted_in_transit: OrderedDict[AppointmentKey, float] = OrderedDict()
+        self._evicted_in_transit: BoundedDict[AppointmentKey, float] = BoundedDict(MAX_KEPT_REPLIES)
         """When each reply was sent that has not fitted in `MAX_KEPT_BYTES`. A reset must not overtake such a reply."""
         self._silent_caller_addresses: set[str] = set()
         """The reply addresses of callers that have not responded to a claim in time, or sent any frame since."""
@@ -307,8 +308,6 @@ class Holder:
             self._kept_bytes -= len(oldest.record)
             if self._clock.monotonic() < oldest.sent_at + IN_TRANSIT_SECONDS:
                 self._evicted_in_transit[key] = oldest.sent_at
-                if len(self._evicted_in_transit) > MAX_KEPT_REPLIES:
-                    self._evicted_in_transit.popitem(last=False)
 
     # --- exiting ------------------------------------------------------------------------------------------------------
 

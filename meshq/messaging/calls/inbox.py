@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.errors import Code, Problem, problem_error
 from meshq.core.http.streams import BodyStream
 from meshq.core.names import OPERATOR_NAME
@@ -111,7 +112,7 @@ class Inbox:
         self._serve: Serve | None = None
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
-        self._called_services: set[str] = set()
+        self._called_services: BoundedDict[str, None] = BoundedDict(MAX_CALLED_SERVICES)
         """The services that may be sent a reset. Publishing to any other might be denied, and close the channel."""
         self._waiters_by_message_id: dict[str, _ReplyWaiters] = {}
         self.reply_waiter_count = 0
@@ -158,9 +159,7 @@ class Inbox:
     def remember_service(self, service: str) -> None:
         """Record that this sidecar calls `service`, and may therefore send it resets."""
         if service not in self._called_services:
-            if len(self._called_services) >= MAX_CALLED_SERVICES:
-                self._called_services.clear()
-            self._called_services.add(service)
+            self._called_services[service] = None
 
     def list_calls(self) -> list[AwaitedCall]:
         return [*self._calls, *self.external_calls]

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import NamedTuple
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.protocol import topology
 from meshq.interfaces import BrokerUnavailableError, Clock
 from meshq.messaging.backpressure.queue_depths import GetQueueStats
@@ -33,7 +34,7 @@ class RequireQueue:
         self._get_queue_stats = get_queue_stats
         self._clock = clock
         self._locks = KeyLocks()
-        self._cache: dict[str, _Lookup] = {}
+        self._cache: BoundedDict[str, _Lookup] = BoundedDict(MAX_CACHED_QUEUES)
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
         return (
@@ -53,8 +54,6 @@ class RequireQueue:
         now = self._clock.monotonic()
         async with self._locks.hold(queue):  # the waiting jobs share one lookup, even a failed one
             if queue not in self._cache or self._cache[queue].expires_at <= now:
-                if len(self._cache) >= MAX_CACHED_QUEUES:
-                    self._cache.clear()
                 self._cache[queue] = await self._look_up(queue, topology.call_queue(topic))
             return self._cache[queue].exists
 

@@ -7,6 +7,7 @@ writes of a process whose instance ID another process has registered since.
 import random
 from typing import NamedTuple
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.registry.instances import PAUSE_RETENTION_MS, HeartbeatAck, Instance, InstanceLoad
 from meshq.core.registry.load_reports import LoadReport, encode_report
 from meshq.interfaces import FencedError
@@ -57,7 +58,7 @@ class InstanceWriter:
         self._sweeper = sweeper
         self._change_log = sweeper.change_log
         self._default_lease_ttl_ms = default_lease_ttl_ms
-        self._write_counts: dict[_RegistrationKey, int] = {}
+        self._write_counts: BoundedDict[_RegistrationKey, int] = BoundedDict(MAX_TRACKED_INSTANCES)
         """Write counts of this process's instances.
 
         A lower count in Redis means that writes were lost in a failover or crash.
@@ -146,9 +147,7 @@ class InstanceWriter:
         return "" if generation is None else f"{generation} {self._process_id}"
 
     def _record_write_count(self, registration_key: _RegistrationKey, write_count: int) -> None:
-        self._write_counts[registration_key] = max(write_count, self._write_counts.pop(registration_key, 0))
-        if len(self._write_counts) > MAX_TRACKED_INSTANCES:
-            del self._write_counts[next(iter(self._write_counts))]
+        self._write_counts[registration_key] = max(write_count, self._write_counts.get(registration_key, 0))
 
     def _clear_write_counts(self, service: str, instance: str) -> None:
         for key in list(self._write_counts):

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.result_room import (
     MAX_LINE_LENGTH,
@@ -57,7 +58,7 @@ class RedisResultQuotaStore:
         self._key_prefix = key_prefix
         self._quota = retention.max_bytes
         self._default_ttl_ms = round(retention.result_ttl * 1000)
-        self._credits: dict[tuple[str, str, int, ResultClass], _Credit] = {}
+        self._credits: BoundedDict[tuple[str, str, int, ResultClass], _Credit] = BoundedDict(MAX_CREDITS)
         """By service, caller, and the TTL and the class of the results."""
 
     async def reserve_result(
@@ -98,8 +99,6 @@ class RedisResultQuotaStore:
         now = asyncio.get_running_loop().time()
         credit = self._credits.get((service, caller, ttl_ms, result_class))
         if credit is None or credit.usable_until <= now:
-            if len(self._credits) >= MAX_CREDITS:
-                self._credits.clear()
             credit = _Credit(usable_until=now + CREDIT_SECONDS)
             self._credits[service, caller, ttl_ms, result_class] = credit
         return credit

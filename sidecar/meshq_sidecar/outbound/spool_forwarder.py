@@ -30,6 +30,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.core.backoff import backoff_seconds
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.names import parse_topic
 from meshq.core.parsing.units import pluralize
 from meshq.core.protocol import dead_letters, topology
@@ -177,7 +178,7 @@ class SpoolForwarder:
         self._tasks = BackgroundTasks()
         self._window = _Window()
         self._suspension = _Suspension()
-        self._rejection_scores: dict[ExchangeAndKey, int] = {}
+        self._rejection_scores: BoundedDict[ExchangeAndKey, int] = BoundedDict(MAX_DESTINATIONS)
         """Maps each destination to the weighted count of its rejections since it last accepted a message."""
         self._retry_error = ""
         self._errors_by_sequence: dict[int, str] = {}
@@ -369,10 +370,7 @@ class SpoolForwarder:
         """Add a failure to its destination's rejection score, and return the new score."""
         scores = self._rejection_scores
         destination = self._get_attempted_destination(attempt)
-        # Reinserting keeps the least recently rejected destination first.
-        scores[destination] = scores.pop(destination, 0) + REJECTION_WEIGHTS.get(outcome, 1)
-        if len(scores) > MAX_DESTINATIONS:
-            del scores[next(iter(scores))]
+        scores[destination] = scores.get(destination, 0) + REJECTION_WEIGHTS.get(outcome, 1)
         return scores[destination]
 
     def _describe_failure(self, attempt: _Attempt, outcome: PublishOutcome) -> str:

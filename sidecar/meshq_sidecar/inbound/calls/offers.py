@@ -19,6 +19,7 @@ offer of no room. A real offer would keep slots idle for each caller that has go
 import asyncio
 from dataclasses import dataclass, field
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import SPARE_PRIORITY
 from meshq.interfaces import BrokerState, Clock
@@ -54,7 +55,7 @@ class RoomOffers:
         self._holder = holder
         self._reports: dict[str, frames.Waiting] = {}
         """The reports that have had no offer yet, in the order in which their callers began to wait."""
-        self._callers_with_overflow: dict[str, None] = {}
+        self._callers_with_overflow: BoundedDict[str, None] = BoundedDict(MAX_WAITING_CALLERS)
         """An ordered set of the callers whose last report had any calls. Their offers or reports may have been lost."""
         self._has_broker = True
         self._can_offer = False
@@ -103,12 +104,10 @@ class RoomOffers:
             self._callers_with_overflow.clear()
 
     def _remember_caller(self, reply_to: str, *, has_overflow: bool) -> None:
-        callers = self._callers_with_overflow
-        callers.pop(reply_to, None)
         if has_overflow:
-            callers[reply_to] = None
-        if len(callers) > MAX_WAITING_CALLERS:
-            del callers[next(iter(callers))]
+            self._callers_with_overflow[reply_to] = None
+        else:
+            self._callers_with_overflow.pop(reply_to, None)
 
     def take_place(self, reply_to: str) -> Place | None:
         """Return a place that is being held for this caller."""

@@ -23,6 +23,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
     CancelRequest,
@@ -112,7 +113,7 @@ class JobTracker:
         self._children = children
         self._placer = placer
         self._jobs: dict[DeliveryHandle, TrackedJob] = {}
-        self._waiting_since: dict[int, float] = {}
+        self._waiting_since: BoundedDict[int, float] = BoundedDict(MAX_REMEMBERED_WAITS)
         """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
         self.last_active_at = -math.inf
         """The approximate monotonic time at which a job was last in this instance."""
@@ -378,8 +379,6 @@ class JobTracker:
         if not (isinstance(decision, RetryAfterDelay) and message.handle.delivery.redelivered):
             return Attempt(request, decision)
         waiting_since = self._waiting_since.setdefault(message.handle.fingerprint, message.received_at)
-        if len(self._waiting_since) > MAX_REMEMBERED_WAITS:
-            del self._waiting_since[next(iter(self._waiting_since))]
         has_time = self._clock.monotonic() < waiting_since + JOB_LEASE_MS / 1000
         is_immediate = decision.delay_seconds == 0
         is_brief = decision.delay_seconds <= JOB_LEASE_MS // 1000 + 1

@@ -17,6 +17,7 @@ from typing import Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.delivery.decisions import Completion, DropRequest, Requeue, RetryAfterDelay, SendToDeadLetters
 from meshq.core.formats import StoredFormat
 from meshq.core.jobs.updates import JOB_LEASE_MS
@@ -124,7 +125,7 @@ class OrderedRetries:
         self._tasks = tasks
         self._purges = purges
         self._writer = retry_records
-        self._local_records: dict[str, _RetryRecord] = {}
+        self._local_records: BoundedDict[str, _RetryRecord] = BoundedDict(MAX_LOCAL_RETRY_RECORDS)
         """This instance's latest retry records, for messages that come back to it while Redis lacks them."""
         self._leases: dict[_Lease, None] = {}
         self._is_renewing = False
@@ -276,8 +277,6 @@ class OrderedRetries:
         record = replace(record, due_ms=self._clock.mesh_ms() + delay_seconds * 1000)
         # Another instance may finish the message, after which this copy would apply to an identical one.
         self._local_records[name] = replace(record, generated_id="")
-        if len(self._local_records) > MAX_LOCAL_RETRY_RECORDS:
-            del self._local_records[next(iter(self._local_records))]
         ttl_seconds = delay_seconds + RETENTION_SECONDS
         write = RetryRecordWrite(name=name, content=encode_record(record), ttl_seconds=ttl_seconds)
         self._writer.enqueue(write, may_exist=may_exist)

@@ -14,6 +14,7 @@ from collections.abc import Awaitable
 
 from msgspec.structs import replace
 
+from meshq.core.bounded_dict import BoundedDict
 from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Forward, RetryAfterDelay, SendToDeadLetters
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import MAX_TRIED_RELEASES, Request
@@ -46,7 +47,7 @@ class ReleaseRouter:
         self._clock = clock
         self._metrics = metrics
         self._counters = counters
-        self._unmatched_since: dict[tuple[QueueSource, Selector], float] = {}
+        self._unmatched_since: BoundedDict[tuple[QueueSource, Selector], float] = BoundedDict(MAX_UNMATCHED_SELECTORS)
         """When each selector was first found to have no instance, in monotonic seconds."""
         self.declared_split_queues: set[tuple[str, ...]] = set()
         """The values of `QueueSource.split_queues` whose queues are known to exist."""
@@ -144,8 +145,6 @@ class ReleaseRouter:
     def _has_waited_enough(self, source: QueueSource, selector: Selector) -> bool:
         now = self._clock.monotonic()
         since = self._unmatched_since.setdefault((source, selector), now)
-        if len(self._unmatched_since) > MAX_UNMATCHED_SELECTORS:
-            del self._unmatched_since[next(iter(self._unmatched_since))]
         return now - since >= SELECTOR_WAIT_SECONDS
 
     def _choose_queue(self, message: Message, takers: list[Instance]) -> str:
