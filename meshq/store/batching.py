@@ -21,6 +21,7 @@ import msgpack
 from msgspec import Struct
 from redis.exceptions import OutOfMemoryError
 
+from meshq.core.backoff import iter_backoff
 from meshq.interfaces import StoreDataError, StoreFullError, StoreUnavailableError
 from meshq.redis.connection import ClusterConnection, RedisCommand, RedisEndpoint, limit_call
 from meshq.redis.errors import REDIS_ERRORS, is_data_error
@@ -213,10 +214,9 @@ class RedisBatcher:
         self._tasks.start(self._ping_until_available(), "wait for the store")
 
     async def _ping_until_available(self) -> None:
-        delay = MIN_PING_INTERVAL_SECONDS
+        delays = iter_backoff(MIN_PING_INTERVAL_SECONDS, MAX_PING_INTERVAL_SECONDS)
         while self._unavailable_reason:
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_PING_INTERVAL_SECONDS)
+            await asyncio.sleep(next(delays))
             self._unavailable_reason = await self._ping()
         log.info("the store is available again (Redis at %s)", self._endpoint.location)
         await self._check_memory_settings()

@@ -14,7 +14,6 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from itertools import count
 from typing import Any
 
 import pika.exceptions
@@ -22,7 +21,7 @@ import pika.exceptions
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.topology import parse_rabbitmq_version
-from meshq.core.backoff import backoff_seconds
+from meshq.core.backoff import iter_backoff
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.runtime.tasks import wait_for_event
 
@@ -79,10 +78,9 @@ class NodeCheck:
 
     async def _find_replacement(self) -> FastConnection | None:
         """Return a connection to a working node, or None if the current node works after all."""
-        attempts = count()
+        delays = iter_backoff(INITIAL_BACKOFF_SECONDS, CHECK_INTERVAL_SECONDS)
         while (candidate := await self._try_next_host()) is None:
-            backoff = backoff_seconds(next(attempts), INITIAL_BACKOFF_SECONDS, CHECK_INTERVAL_SECONDS)
-            if await wait_for_event(self._response_event, backoff):
+            if await wait_for_event(self._response_event, next(delays)):
                 return None
         is_needed = False
         try:

@@ -8,10 +8,9 @@ while the caller changes its broker node.
 import asyncio
 from collections.abc import Awaitable
 from functools import partial
-from itertools import count
 from typing import Any
 
-from meshq.core.backoff import backoff_seconds
+from meshq.core.backoff import iter_backoff
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http.messages import HttpResponse
 from meshq.core.protocol.declarations import worker_reply_topology
@@ -63,9 +62,9 @@ class WorkerClient:
         broker = self._sender.broker
         await broker.declare(worker_reply_topology(self._reply_queue))
         broker.subscribe(self._reply_queue, REPLY_PREFETCH, self._on_reply)
-        checks = count()
+        delays = iter_backoff(FIRST_QUEUE_CHECK_SECONDS, MAX_QUEUE_CHECK_SECONDS)
         while not await self._is_declared():  # noqa: ASYNC110 - without a connection, `declare` returns at once
-            await asyncio.sleep(backoff_seconds(next(checks), FIRST_QUEUE_CHECK_SECONDS, MAX_QUEUE_CHECK_SECONDS))
+            await asyncio.sleep(next(delays))
         self._has_reply_queue = True
         for call in self._calls:
             call.post(Signal.BROKER_CHANGED)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from meshq.core.backoff import iter_backoff
 from meshq.core.diagnostics.redaction import redact_url
 from meshq.core.errors import Code
 from meshq.core.http.messages import HttpRequest, HttpResponse
@@ -290,7 +291,7 @@ class Transport:
             self._connection = None
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        backoff = INITIAL_BACKOFF_SECONDS
+        delays = iter_backoff(INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while not self._closing_event.is_set():
             try:
                 connection = self._connection_factory()
@@ -308,8 +309,7 @@ class Transport:
                     self._last_error,
                 )
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._closing_event.wait(), backoff * random.uniform(0.5, 1.5))
-            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                await asyncio.wait_for(self._closing_event.wait(), next(delays) * random.uniform(0.5, 1.5))
         raise mesh_closed_error()
 
     async def close(self) -> None:

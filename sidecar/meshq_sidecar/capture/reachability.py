@@ -13,6 +13,7 @@ import math
 import random
 from collections.abc import Callable
 
+from meshq.core.backoff import iter_backoff
 from meshq.core.registry.capture import FAILURE_REASONS, Endpoint
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.capture import CapturedDestination, are_ready_pods_healthy, list_healthy_pod_addresses
@@ -83,16 +84,15 @@ class Reachability:
     async def _test(self, endpoint: Endpoint) -> None:
         ends_at = self._clock.monotonic() + TEST_SECONDS
         is_conclusive = True
-        timeout = TRY_SECONDS
+        timeouts = iter_backoff(TRY_SECONDS, MAX_TRY_SECONDS)
         try:
             while self._clock.monotonic() < ends_at:
-                if await self._try_connect(endpoint, timeout):
+                if await self._try_connect(endpoint, next(timeouts)):
                     self._connected_at[endpoint] = self._clock.monotonic()
                     self._failing.discard(endpoint)
                     self._refused.discard(endpoint)
                     return
                 self._failing.add(endpoint)
-                timeout = min(2 * timeout, MAX_TRY_SECONDS)
                 if not self._is_healthy(endpoint):
                     is_conclusive = False
                     self._refused.discard(endpoint)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from meshq.core.backoff import iter_backoff
 from meshq.core.registry.instances import (
     HEARTBEAT_INTERVAL_SECONDS,
     ConsumerStatus,
@@ -164,14 +165,14 @@ class Registration:
     async def run(self) -> None:
         """Register, send heartbeats and report changes, until cancelled, fenced or deregistered."""
         self._heartbeat_task = asyncio.current_task()
-        backoff_seconds = MIN_BACKOFF_SECONDS
+        delays = iter_backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while not self._is_deregistering:
             self._sync_requested.clear()
             try:
                 async with self._request_lock:
                     await self._sync_with_registry()
                 self._set_error("")
-                backoff_seconds = MIN_BACKOFF_SECONDS
+                delays = iter_backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             except FencedError:
                 self.error = (
                     f"another process has since registered as {self.instance.id}, "
@@ -184,8 +185,7 @@ class Registration:
                 return
             except Exception as error:  # noqa: BLE001 - no error may stop the heartbeats
                 self._set_error(describe_registry_error(error, self.error))
-                await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
-                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+                await asyncio.sleep(next(delays) * random.uniform(0.5, 1.5))
                 continue
             await wait_for_event(self._sync_requested, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
 

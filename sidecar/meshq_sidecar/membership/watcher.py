@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
+from meshq.core.backoff import iter_backoff
 from meshq.core.names import get_namespace
 from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
@@ -190,18 +191,17 @@ class RegistryWatcher:
             self._recovery.seed(self._disk_entry.snapshot)
             cached = self._disk_entry.snapshot
             self._followed_services |= dict.fromkeys(cached.scope.services.intersection(cached.services))
-        backoff_seconds = MIN_BACKOFF_SECONDS
+        delays = iter_backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while True:
             with self._handling_errors():
                 await asyncio.sleep(self._read_rate_limiter.reserve(self._clock.monotonic()))
                 async with self._read_lock:
                     await self._read()
-                backoff_seconds = MIN_BACKOFF_SECONDS
+                delays = iter_backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
                 await self._restore_own_service()
                 await self._wait_for_change()
             if self.error:
-                await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
-                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+                await asyncio.sleep(next(delays) * random.uniform(0.5, 1.5))
 
     def _get_wanted_scope(self) -> Scope:
         follows_namespace = self._clock.monotonic() < self._namespace_followed_until

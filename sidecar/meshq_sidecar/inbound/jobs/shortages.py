@@ -14,6 +14,7 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from meshq.core.backoff import backoff_seconds
 from meshq.core.jobs.paths import get_job_path
 from meshq.core.jobs.record import format_cursor_time
 from meshq.core.jobs.result_room import MAX_LINE_LENGTH, REMEDIES, RESULT_OVERHEAD_BYTES, LinePlace, classify_result
@@ -160,7 +161,8 @@ class Shortages:
         now = self._clock.monotonic()
         self._waited_at[caller] = now
         # `hops` counts how often the job was republished for this attempt.
-        delay_seconds: int = min(2 ** min(message.request.durable_options.hops, MAX_DELAY_SECONDS), MAX_DELAY_SECONDS)
+        hops = message.request.durable_options.hops
+        delay_seconds = int(backoff_seconds(hops, initial_seconds=1, max_seconds=MAX_DELAY_SECONDS))
         if not is_paced:
             return delay_seconds
         self._last_return_at = max(now, self._last_return_at + 1 / MAX_RETURNS_PER_SECOND)

@@ -20,6 +20,7 @@ from secrets import token_hex
 
 from msgspec.structs import replace
 
+from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
 from meshq.core.http.messages import RequestFailure
 from meshq.core.jobs.allowances import (
@@ -52,8 +53,6 @@ logger = logging.getLogger(__name__)
 
 MAX_BACKOFF_SECONDS = 30
 """The longest delay of a job that waits in the delay queues instead of the held queue."""
-MAX_BACKOFF_DOUBLINGS = 10
-"""Bounds the exponent of that delay, which comes from the message."""
 ORDERED_POLL_SECONDS = 1
 RENEW_INTERVAL_SECONDS = 2.5
 """Half of `RECHECK_MS`, from which Redis infers an outage if no permit of a limit is renewed."""
@@ -226,7 +225,7 @@ class JobLimiter:
     async def _back_off(self, message: Message, reason: str) -> Attempt:
         request = _end_wake(message).request
         # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
-        max_seconds = min(2 ** min(request.durable_options.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
+        max_seconds = backoff_seconds(request.durable_options.hops, initial_seconds=1, max_seconds=MAX_BACKOFF_SECONDS)
         delay_seconds = 1 + int(max_seconds * self._rng())
         return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True), waits_for=reason)
 
