@@ -25,7 +25,7 @@ from typing import TextIO
 from meshq.core.diagnostics.findings import CONCURRENCY_MESH_FILE_KEY, CONCURRENCY_VARIABLE
 from meshq.runtime import access_log
 from meshq.runtime.logs import JsonLinesFormatter
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, run_periodically
 from meshq.settings import Settings
 
 MAX_QUEUED_LINES = 10_000
@@ -171,9 +171,7 @@ class TerminalLogHandler(logging.Handler):
             self._repeats = {key: _Repeats() for key in repeated}
 
     async def flush_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(SUMMARY_INTERVAL_SECONDS)
-            self.flush()
+        await run_periodically(self.flush, SUMMARY_INTERVAL_SECONDS)
 
     def emit(self, record: logging.LogRecord) -> None:
         label = current_label.get()

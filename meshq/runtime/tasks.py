@@ -7,7 +7,7 @@ import asyncio
 import logging
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, NoReturn
 
 from meshq.core.http.streams import BodyStream
 
@@ -96,6 +96,34 @@ async def wait_until_done(body: BodyStream) -> None:
 
 def noop(*_: object) -> None:
     """Do nothing, whatever the arguments."""
+
+
+async def run_periodically(
+    work: Callable[[], Awaitable[object] | None],
+    interval_seconds: float,
+    *,
+    outage_errors: tuple[type[Exception], ...] = (),
+    log_outage: Callable[[Exception], None] = noop,
+) -> NoReturn:
+    """Call `work` repeatedly, until cancelled.
+
+    Args:
+        work: A function or a coroutine function.
+        interval_seconds: The pause before each call, including the first.
+        outage_errors: The errors after which the calls continue. Any other error is raised.
+        log_outage: Receives the first error of each outage. An outage ends when a call succeeds.
+    """
+    is_failing = False
+    while True:
+        await asyncio.sleep(interval_seconds)
+        try:
+            if (awaitable := work()) is not None:
+                await awaitable
+            is_failing = False
+        except outage_errors as error:
+            if not is_failing:
+                log_outage(error)
+            is_failing = True
 
 
 def call_logging_errors(callback: Callable[..., object], *args: Any) -> None:

@@ -26,6 +26,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.jobs.cancelled_parents import CancelledParents
+from meshq.runtime.tasks import run_periodically
 
 logger = logging.getLogger(__name__)
 
@@ -48,20 +49,20 @@ class JobHistoryTrimmer:
 
     async def run(self) -> None:
         closable_gaps: list[MissedJobs] = []
-        is_failing = False
-        while True:
-            await asyncio.sleep(TRIM_INTERVAL_SECONDS)
-            try:
-                # One interval later, so that a sidecar that had just fetched such a job has extended its gap.
-                while closable_gaps:
-                    await self.job_store.close_gap(closable_gaps.pop())
-                gaps = await self.job_store.trim_histories()
-                closable_gaps = [gap for gap in gaps if not await self._may_be_waiting(gap)]
-                is_failing = False
-            except (BrokerUnavailableError, RegistryUnavailableError, StoreUnavailableError) as error:
-                if not is_failing:
-                    logger.warning("cannot trim the job history: %s; retrying", error)
-                is_failing = True
+
+        async def trim() -> None:
+            # One interval later, so that a sidecar that had just fetched such a job has extended its gap.
+            while closable_gaps:
+                await self.job_store.close_gap(closable_gaps.pop())
+            gaps = await self.job_store.trim_histories()
+            closable_gaps.extend([gap for gap in gaps if not await self._may_be_waiting(gap)])
+
+        await run_periodically(
+            trim,
+            TRIM_INTERVAL_SECONDS,
+            outage_errors=(BrokerUnavailableError, RegistryUnavailableError, StoreUnavailableError),
+            log_outage=lambda error: logger.warning("cannot trim the job history: %s; retrying", error),
+        )
 
     async def open_gaps_after_data_loss(self) -> None:
         """Record for every service that its waiting jobs may lack records, whenever Redis has lost data."""

@@ -1,10 +1,10 @@
 """Copies the labels in a file, such as a pod's downward API volume, to the instance's metadata."""
 
-import asyncio
 import logging
 from pathlib import Path
 
 from meshq.core.registry.instance_updates import merge_metadata
+from meshq.runtime.tasks import run_periodically
 from meshq.settings.loader import parse_instance_labels
 from meshq_sidecar.membership.registration import Registration
 
@@ -23,9 +23,7 @@ class LabelFile:
         self._error = ""
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            self.refresh()
+        await run_periodically(self.refresh, POLL_INTERVAL_SECONDS)
 
     def refresh(self) -> None:
         try:
