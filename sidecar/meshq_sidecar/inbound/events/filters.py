@@ -31,12 +31,13 @@ class EventFilters:
         source = message.source
         is_for_any_instance = not (source.ordered or source.exclusive) or not router.has_filter_queues
         if (is_for_any_instance or source.filter_id == router.own.id) and router.is_wanted_here(message.request):
-            return await inner(message)
+            return await inner(message) if await self._wait_for_rerouted(message) else _postpone(message)
         if is_broadcast_queue(source.queue):  # the other instances have their own copies
             return self._discard(message)
         filter_ids = router.list_wanting(message.request)
         if not filter_ids:
-            return await self._discard_in_order(message) if router.knows_all_filters else _postpone(message)
+            may_discard = router.knows_all_filters and await self._wait_for_rerouted(message)
+            return self._discard(message) if may_discard else _postpone(message)
         if source.ordered:
             return await self._route_in_order(router, filter_ids, inner, message)
         # Even an event for this instance goes to its filter's queue, which has a single consumer and may have earlier events.
@@ -60,14 +61,18 @@ class EventFilters:
             return _postpone(message)
         return await inner(message)
 
-    async def _discard_in_order(self, message: Message) -> Attempt:
-        """Dropping a key's last event in a filter's queue releases the key, so the earlier ones must have been settled."""
+    async def _wait_for_rerouted(self, message: Message) -> bool:
+        """Wait for the key's earlier events that have left this filter queue for another. Return False without Redis.
+
+        They leave when the filter is removed. It can be declared again, as in a rollback, before its queue is empty.
+        """
         if message.source.ordered and message.source.filter_id:
+            message.handle.lacks_store = False
             try:
                 await self.forwarded_keys.wait_for_turn(message, filter_ids=())
             except StoreUnavailableError:
-                return _postpone(message)
-        return self._discard(message)
+                return False
+        return True
 
     def _forward(self, message: Message, filter_id: str) -> Attempt:
         self.metrics.count("event_forwarded")

@@ -291,6 +291,25 @@ async def test_ordered_event_waits_for_the_retries_of_an_earlier_one_with_anothe
     ]
 
 
+async def test_rollback_to_a_replaced_filter_waits_for_the_events_that_have_left_its_queue(harness: Harness) -> None:
+    card = {"x-kind": "card"}
+    await (await deploy(harness, "cards", card, "ordered")).terminate()
+    eu = await deploy(harness, "eu", EU, "ordered")
+    await publish_numbers(eu, [0], US | card | KEY)
+    await publish_numbers(eu, [1], ASIA | card | KEY)
+    await wait_for_metric(harness, "meshq_events_forwarded_total", 2, eu)
+    await (await deploy(harness, "us", US, "ordered")).terminate()
+    replacement = await deploy(harness, "cards", EU | card, "ordered", version="1.1.0")
+    await wait_for_metric(harness, "meshq_events_forwarded_total", 3, eu, replacement)
+
+    cards = await deploy(harness, "cards", card, "ordered")
+    await asyncio.sleep(5)
+    us = await deploy(harness, "us", US, "ordered")
+
+    await wait_for_requests(harness, 2, us, cards)
+    assert [int(request.body) for request in get_requests(us, cards)] == [0, 1]
+
+
 async def test_purged_event_does_not_hold_up_its_key(harness: Harness) -> None:
     await (await deploy(harness, "us", US, "ordered")).terminate()
     eu = await deploy(harness, "eu", EU, "ordered")
