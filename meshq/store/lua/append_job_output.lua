@@ -114,6 +114,6 @@ local replies = for_each_item(2, 4, function(key_offset, arg_offset)
 end)
 for stream, tags in pairs(changed_tags) do -- as `announce` in update_jobs.lua
   redis.pcall('XADD', stream, 'MAXLEN', '~', MAX_CHANGE_ENTRIES, '*', 'tags', table.concat(tags, ' '))
-  redis.call('PEXPIRE', stream, 60000)
+  redis.call('PEXPIRE', stream, CHANGES_TTL_MS)
 end
 return replies
