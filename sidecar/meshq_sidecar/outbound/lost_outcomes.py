@@ -20,7 +20,7 @@ from meshq.messaging.jobs.bulk import iter_job_pages, update_jobs
 from meshq.messaging.sender import Sender
 
 SWEEP_INTERVAL_SECONDS = 60.0
-"""A job can wait for two sweeps, which must fit into the three minutes in which the mesh recovers from a fault."""
+"""A job becomes unknown once `MAX_MISSES` sweeps in a row have found no sign of its message."""
 
 _PENDING_STATES = UNFINISHED_STATES - {JobState.UNKNOWN}
 
