@@ -418,3 +418,17 @@ async def test_job_that_fails_during_a_drain_uses_an_attempt(harness: Harness) -
     request.respond(500)
 
     assert (await (await harness.start("orders")).app.next_request()).attempt == 2
+
+
+@pytest.mark.parametrize("status", [400, 422])
+async def test_job_that_a_stopping_app_rejects_is_dead_lettered_and_not_requeued(harness: Harness, status: int) -> None:
+    orders = await harness.start("orders")
+    await orders.send("orders")
+    request = await orders.app.next_request()
+    await orders.api("POST /v1/self/drain")
+    await orders.admin("GET /drained?timeout=1s")  # after this hook, a 500 would count as an interruption
+
+    request.respond(status)
+
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["rejected"]
+    assert await harness.depth("meshq.orders.v1.work") == (0, 0)

@@ -17,6 +17,7 @@ from meshq.core.jobs.updates import Report
 from meshq.core.protocol.declarations import results_topology
 from meshq.interfaces import BrokerUnavailableError, Publication, PublishOutcome
 from meshq.messaging.durable import blob_sweeper, installation
+from meshq.messaging.durable.queue_scan import MAX_TURN_SECONDS
 from tests.support.control import declare
 from tests.support.harness import Harness
 
@@ -282,6 +283,26 @@ async def test_dead_letter_keeps_only_its_own_body(
     await assert_is_kept(needed)
     assert not unrelated.exists()
     assert len(await harness.dead_letters("shop.v1" if recipient is shop else "orders.v1")) == 1
+
+
+async def test_dead_letter_keeps_its_body_while_another_process_lists_it(
+    harness: Harness, add_object: AddObject, tmp_path: Path
+) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="64KiB")
+    orders.app.respond_with(422)
+    await orders.send("orders", body=bytes(100_000))
+    await harness.settle()
+    listing = await (await harness.broker_client()).browse("meshq.orders.v1.dead", 1)
+    assert await harness.depth("meshq.orders.v1.dead") == (0, 1)
+    (needed,) = expire_bodies(harness, tmp_path, "orders/calls/orders")
+    unrelated = add_object("orders/calls/orders")
+
+    await asyncio.sleep(2 * (INTERVAL + MAX_TURN_SECONDS) + 1)  # two sweeps wait for the queue in vain
+    assert needed.exists()
+
+    await listing.release()
+    await harness.until(lambda: not unrelated.exists())
+    assert needed.exists()
 
 
 async def test_unreadable_unroutable_message_keeps_only_the_object_that_it_names(
