@@ -3,7 +3,7 @@
 import pytest
 
 from meshq.core.delivery.retention import DAY_SECONDS, RetentionLimits
-from meshq.core.jobs.output import AppendOutcome, OutputBatch, OutputPosition
+from meshq.core.jobs.output import RESET_ALL_JSON, AppendOutcome, OutputBatch, OutputPosition
 from meshq.core.jobs.record import JobState
 from meshq.core.jobs.result_room import ResultClass
 from meshq.core.jobs.updates import Discard, Keep, Report
@@ -49,6 +49,19 @@ async def test_only_the_present_attempt_appends_and_a_discard_refunds_all_quota(
     assert 5000 < room - await measure_room(store) < 6000
     await store.jobs.update_jobs("orders", "shop", {"j": Discard()})
     assert (await read(store), await measure_room(store)) == (None, room)
+
+
+async def test_reader_with_a_position_in_an_earlier_output_gets_a_reset_and_all_entries(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await start(store)
+    for digit in "12":
+        await append(store, digit * 600)  # a page each
+
+    output = await store.jobs.read_job_output("orders", "shop", "j", OutputPosition(started_ms=1, page=2, line=1))
+
+    assert output is not None
+    entries = [b'{"part":"p","data":%b}' % (digit * 600) for digit in (b"1", b"2")]
+    assert [entry.json for entry in output.entries] == [RESET_ALL_JSON, *entries]
 
 
 @pytest.mark.parametrize(("field", "value"), [("state", b"\xc1\x02"), ("1", b'{"a":\r1}\n'), ("1", b"\n")])

@@ -9,7 +9,7 @@ from redis import Redis
 
 from meshq.core.delivery.retention import RetentionLimits
 from meshq.core.jobs.record import JobQuery, JobState
-from meshq.core.jobs.updates import Accept, Report
+from meshq.core.jobs.updates import Accept, Discard, Keep, Report
 from meshq.redis.embedded.server import EmbeddedRedis
 from meshq.redis.remote import RemoteRedis
 from meshq.runtime.clock import ManualClock
@@ -81,6 +81,35 @@ async def test_replay_that_succeeds_between_two_searches_changes_the_counts(stor
     await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
 
     assert +Counter(await store.jobs.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 1}
+
+
+async def test_counts_follow_more_replays_than_one_read_of_the_revisions_returns(stores: StoreBackend, monkeypatch):
+    monkeypatch.setattr(summary, "MAX_REVISIONS", 2)
+    store = await stores.connect()
+    numbers = (10, 20, 30)
+    await write(store, {number: finish(number, JobState.FAILED) for number in numbers})
+    await store.jobs.refresh_job_summaries()
+
+    for number in numbers:
+        await write(store, {number: accept(number, replays=1)})
+        await write(store, {number: finish(number, JobState.SUCCEEDED, replays=1)})
+
+    assert +Counter(await store.jobs.count_jobs(JobQuery(), NOW_MS)) == {JobState.SUCCEEDED: 3}
+
+
+@pytest.mark.parametrize(
+    ("update", "is_revision"),
+    [(Discard(), False), (Keep(result_ttl_ms=60_000), False), (accept(1, replays=1), True)],
+    ids=["discard", "keep", "replay"],
+)
+async def test_only_a_change_to_summarized_fields_is_a_revision(stores: StoreBackend, update, is_revision):
+    """Callers can discard every result, and a full stream of revisions makes each reader load the whole history again."""
+    store = await stores.connect()
+    await write(store, {1: Report(state=JobState.FAILED, overrides_lease=True, created_ms=1, result=b"failure")})
+
+    await write(store, {1: update})
+
+    assert await stores.execute("EXISTS", "meshq:test:jobs:{ocr/front}:revisions") == is_revision
 
 
 async def test_old_job_that_takes_the_place_of_an_evicted_one_is_found(stores: StoreBackend):
