@@ -8,6 +8,7 @@ from fastapi import Response
 
 from meshq import Context, MeshError, Service
 from meshq.core.delivery.retention import RetentionLimits
+from meshq.core.jobs.result_room import ResultClass
 from meshq.core.protocol.message_codec import NEWER_WIRE_VERSIONS, decode, encode
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod
@@ -349,3 +350,14 @@ async def test_job_whose_result_has_waited_does_not_run_again_for_a_late_duplica
         await asyncio.sleep(30)
 
     assert (await get_states(shop, [job_id]), len(render.app.requests)) == (["succeeded"], 4)
+
+
+async def test_concurrent_reservations_of_two_callers_do_not_get_the_same_free_memory(harness: Harness) -> None:
+    quota = harness.store.result_quota
+    with harness.faults.fill_redis(0.5):
+        size = await quota.measure_room("orders", "shop", ResultClass.SMALL) * 3 // 4
+        rooms = await asyncio.gather(
+            *(quota.reserve_result("orders", caller, size, 0, ResultClass.SMALL) for caller in ("shop", "mail"))
+        )
+
+    assert [room.is_granted for room in rooms] == [True, False]

@@ -73,6 +73,15 @@ async def test_signal_from_another_instance_resumes_a_waiting_job_with_its_value
     assert (job["state"], job["attempt"], await put(reviews, job_id, "late")) == ("succeeded", 1, 410)
 
 
+async def test_signal_wakes_a_job_at_once_if_its_name_has_punctuation(harness: Harness) -> None:
+    reviews, front = await start_pods(harness)
+    job_id = await start_waiting(reviews, front, "sign-off.1=1m")
+
+    assert await put(reviews, job_id, "sign-off.1") == 201
+
+    assert (await front.job(job_id))["state"] == "running"
+
+
 async def test_first_write_wins_and_a_timeout_writes_null(harness: Harness) -> None:
     reviews, front = await start_pods(harness)
     job_id = await front.send("reviews", headers={"Meshq-Delay": "1s"})
