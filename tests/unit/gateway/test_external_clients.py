@@ -69,6 +69,7 @@ async def test_key_is_shared_only_if_it_cannot_be_guessed_or_the_client_has_a_cr
     separate += ["POST /\nIdempotency-Key: 1\nCookie: theme=dark", "POST /static\nIdempotency-Key: 1"]
     separate.append("POST /jobs\nIdempotency-Key: 1")
     separate.append("POST /\nIdempotency-Key: 1\nCookie: tz=America/Argentina/Buenos_Aires")
+    separate.append(f"POST /\nIdempotency-Key: 1\nCookie: consent_{UUID}=yes")  # the site's ID, not the client's
     separate += [f"POST /\nIdempotency-Key: 1\nAuthorization: Bearer {token}" for token in ("", "null", "undefined")]
     anonymous = [f"POST /\nIdempotency-Key: {key}" for key in random]
     identified = [

@@ -142,6 +142,18 @@ async def test_wait_any_prefers_a_signal_and_then_the_shortest_timeout(signals: 
         assert await job.result() == expected
 
 
+async def test_wait_any_prefers_a_signal_to_a_timeout_of_zero() -> None:
+    async def review(ctx: Context) -> str:
+        await ctx.wait("overdue", 0)
+        await ctx.wait("approval", DAY)
+        return await ctx.wait_any({"overdue": 0, "approval": DAY})
+
+    async with TestMesh() as mesh:
+        job = await start(mesh, review)
+        await job.signal("approval")
+        assert await job.result() == "approval"
+
+
 async def test_concurrent_branches_each_continue_at_their_own_signal() -> None:
     done = list[str]()
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from meshq.messaging.jobs.schedule_pauses import SchedulePause, sync_pause, write_pause
 from tests.support.harness import Harness, Pod
 
 MINUTELY = {"name": "compact", "cron": "* * * * *", "path": "/compact"}
@@ -97,6 +98,16 @@ async def test_pause_holds_at_every_replica_during_a_redis_fault(harness: Harnes
     await asyncio.sleep(10)
 
     assert (orders.app.requests, "pause" in await read_schedule(harness)) == ([], True)
+
+
+async def test_resumption_by_a_replica_whose_clock_is_behind_is_not_undone(harness: Harness) -> None:
+    store = harness.store.named_values
+    await write_pause(store, "orders", "compact", SchedulePause(changed_ms=2000, is_paused=True))
+    known = await sync_pause(store, "orders", "compact", known=None)
+
+    await write_pause(store, "orders", "compact", SchedulePause(changed_ms=1000))
+
+    assert (known.is_paused, (await sync_pause(store, "orders", "compact", known)).is_paused) == (True, False)
 
 
 async def test_schedule_can_be_paused_while_redis_is_full(harness: Harness) -> None:
