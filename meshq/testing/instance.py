@@ -37,7 +37,7 @@ from meshq.settings import InvalidSettingsError, SettingError, load_settings
 from meshq.settings.ignored import TLS_FIELDS, find_ineffective_settings, log_warnings
 from meshq.settings.loader import FIELD_BY_VARIABLE, closest_variable, variable_name
 from meshq.store.client import RedisStore
-from meshq.store.jobs.layout import HistoryKeys, decode_job_record
+from meshq.store.jobs.layout import decode_job_record
 from meshq.testing.memory_transport import InMemoryTransport, MemoryServer, NullNameServer, RelayConnection
 from meshq.testing.messages import MessageRecorder, RecordingBroker, matches_event, matches_operation
 from meshq.testing.virtual_time import VirtualTime
@@ -115,7 +115,7 @@ class SharedInfrastructure:
 
     def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         """Read a job's record without the event loop."""
-        value = self._redis.execute_nowait("GET", HistoryKeys("meshq:default").get_record_key(service, caller, job_id))
+        value = self._redis.execute_nowait("GET", self.store.jobs.keys.get_record_key(service, caller, job_id))
         return None if value is None else decode_job_record(value)
 
 

@@ -101,10 +101,10 @@ class RedisJobStore:
         self._call_for_scan = call_for_scan
         self._key_prefix = key_prefix
         self._retention = retention
-        self._keys = HistoryKeys(key_prefix)
+        self.keys = HistoryKeys(key_prefix)
         self._result_quota = result_quota
         self._output = RedisJobOutput(batcher, call_for_scan, key_prefix, retention)
-        self._search = RedisJobSearch(batcher, call_for_scan, self._keys)
+        self._search = RedisJobSearch(batcher, call_for_scan, self.keys)
         # These methods of the interface have modules of their own.
         self.wait_for_job_changes = changes.wait
         self.append_job_output = self._output.append
@@ -142,8 +142,8 @@ class RedisJobStore:
     ) -> dict[str, JobReply]:
         history = f"{service}/{caller}"
         share = self._share_by_history.get(history, self._initial_share)
-        keys = self._keys.list_for(history, *_INDEXES, *_STREAMS)
-        args = (self._keys.get_record_prefix(history), share.encoded_limits, _encode_updates(updates), lost_until_ms)
+        keys = self.keys.list_for(history, *_INDEXES, *_STREAMS)
+        args = (self.keys.get_record_prefix(history), share.encoded_limits, _encode_updates(updates), lost_until_ms)
         call = self._call_for_scan if any(map(has_large_result, updates.values())) else self._batcher.call
         (result,) = await call("update_jobs", history, keys, args)
         unfinished_count, finished_count, raw_replies, quota_changes = result
@@ -180,7 +180,7 @@ class RedisJobStore:
     async def put_delegation(self, service: str, caller: str, name: str, delegation: Delegation) -> None:
         history = f"{service}/{caller}"
         args = (encode_delegation(delegation), round(DELEGATION_TTL_SECONDS * 1000))
-        (is_stored,) = await self._call_for_scan("put", history, [self._keys.get_record_prefix(history) + name], args)
+        (is_stored,) = await self._call_for_scan("put", history, [self.keys.get_record_prefix(history) + name], args)
         if not is_stored:
             raise StoreFullError(FULL_MESSAGE)
         if delegation.state == "requested":
@@ -188,13 +188,13 @@ class RedisJobStore:
 
     async def get_delegation(self, service: str, caller: str, name: str) -> Delegation | None:
         history = f"{service}/{caller}"
-        (content,) = await self._call_for_scan("get", history, [self._keys.get_record_prefix(history) + name], ())
+        (content,) = await self._call_for_scan("get", history, [self.keys.get_record_prefix(history) + name], ())
         return decode_delegation(content) if content else None
 
     async def _report_size(self, history: str, finished_count: int) -> None:
         """Publish a history's number of finished jobs, and recompute its share from those of all other histories."""
         args = (history, finished_count, self._history_ttl_ms)
-        (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._keys.sizes], args)
+        (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self.keys.sizes], args)
         if len(self._share_by_history) >= MAX_REMEMBERED_SHARES:
             self._share_by_history.clear()
             self._callee_due_at.clear()
@@ -242,7 +242,7 @@ class RedisJobStore:
     async def _find_unique_from(self, service: str, caller: str, unique_key: str) -> ListedJob | None:
         """Read both of the key's entries, because a job whose `Replace` was lost is only in the second."""
         history = f"{service}/{caller}"
-        key = f"{self._keys.get_record_prefix(history)}unique:{unique_key}"
+        key = f"{self.keys.get_record_prefix(history)}unique:{unique_key}"
         entry, started = await self._batcher.call("get", history, [key, f"{key}:started"], item_count=2)
         words = [*(entry or b"").split()[1:2], started or b""]
         jobs = [
@@ -291,9 +291,9 @@ class RedisJobStore:
 
     async def _trim(self, history: str, closed_until_ms: int) -> int:
         """Evict page after page while a history has too many finished jobs, and return its `missed_ms`."""
-        keys = self._keys.list_for(history, *_INDEXES)
+        keys = self.keys.list_for(history, *_INDEXES)
         args = (
-            self._keys.get_record_prefix(history),
+            self.keys.get_record_prefix(history),
             self._initial_share.encoded_limits,
             TRIM_PAGE_SIZE,
             closed_until_ms,
@@ -308,12 +308,12 @@ class RedisJobStore:
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         history = f"{service}/{caller}"
-        (value,) = await self._batcher.call("get", history, [self._keys.get_record_key(service, caller, job_id)])
+        (value,) = await self._batcher.call("get", history, [self.keys.get_record_key(service, caller, job_id)])
         return None if value is False else decode_job_record(value)
 
     async def get_result(self, service: str, caller: str, job_id: str) -> tuple[JobRecord | None, bytes | None]:
         history = f"{service}/{caller}"
-        record_key = self._keys.get_record_key(service, caller, job_id)
+        record_key = self.keys.get_record_key(service, caller, job_id)
         keys = [record_key, record_key + RESULT_SUFFIX]
         (values,) = await self._batcher.call("get_result", history, keys, (LARGE_RESPONSE_BYTES,))
         if values is True:  # the result is too large for a shared round trip
@@ -324,7 +324,7 @@ class RedisJobStore:
 
     async def get_key_success(self, caller: str, key: IdempotencyKey) -> KeySuccess | None:
         history = f"{key.service}/{caller}"
-        (value,) = await self._batcher.call("get", history, [f"{self._keys.get_record_prefix(history)}key:{key.name}"])
+        (value,) = await self._batcher.call("get", history, [f"{self.keys.get_record_prefix(history)}key:{key.name}"])
         return parse_key_success(value) if value else None
 
     def _cancelled_parents_key(self, service: str) -> str:

@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
+from typing import NamedTuple
 
 from meshq.core.jobs.labels import MAX_LABELS_LENGTH
 from meshq.core.jobs.record import CURSOR_TIME_DIGITS, HistoryGaps, JobQuery, JobState, format_cursor_time
@@ -36,8 +37,8 @@ REFRESHES_PER_REREAD = 30
 """Each refresh reads this fraction of the blocks again, to find the changes that leave no trace, such as an expiry."""
 MAX_AGE_SECONDS = 0.75 * CHANGES_TTL_MS / 1000
 """An older summary is discarded, because revisions may have expired unread."""
-MAX_STEP_SECONDS = MAX_AGE_SECONDS / 3
-"""A longer load stops to read the revisions, and then continues. It would otherwise be too old when it ends."""
+CHECK_INTERVAL_SECONDS = MAX_AGE_SECONDS / 3
+"""How often a long load collects the revisions for the next update. It would otherwise be too old when it ends."""
 
 _START_OF_STREAM = b"0-0"
 _Row = tuple[bytes, bytes, JobSample | None]
@@ -115,7 +116,8 @@ class JobSummary:
 @dataclass(kw_only=True)
 class _Followed:
     summary: JobSummary | None = None
-    is_complete: bool = False
+    revised_ms: list[int] = field(default_factory=list)
+    """The creation times of the jobs that have changed, and that `summary` has yet to forget."""
     job_count: int = 0
     """Its share of `MAX_SUMMARIZED_JOBS`."""
     server_id: bytes | None = None
@@ -123,6 +125,17 @@ class _Followed:
     checked_at: float = -inf
     """In the event loop's time."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class _Index(NamedTuple):
+    """The present state of a history's index of finished jobs."""
+
+    job_count: int
+    first: bytes
+    last: bytes
+    gaps: HistoryGaps
+    has_unknown_changes: bool
+    """Whether jobs may have changed without a revision that this process has read."""
 
 
 class JobSummaries:
@@ -137,7 +150,7 @@ class JobSummaries:
 
     def has(self, history: str) -> bool:
         followed = self._followed.get(history)
-        return followed is not None and followed.is_complete and not _is_too_old(followed)
+        return followed is not None and followed.summary is not None and not _is_too_old(followed)
 
     async def refresh(self, histories: Collection[str]) -> None:
         """Update the summaries of `histories`, and drop all others."""
@@ -157,78 +170,79 @@ class JobSummaries:
         followed = self._followed.get(history) or self._followed.setdefault(history, _Followed())
         async with followed.lock:
             with suppress(StoreDataError, ValueError):
-                known_count = -1
-                summary = await self._synchronize(history, followed, reread_block)
-                while not followed.is_complete and len(summary.cursors) > known_count:
-                    known_count = len(summary.cursors)
-                    summary = await self._synchronize(history, followed, reread_block=None)
-                if followed.is_complete:
-                    return summary
+                return await self._synchronize(history, followed, reread_block)
             followed.summary = None
-            followed.is_complete = False
+            followed.revised_ms.clear()
             followed.job_count = 0
             return None
 
-    async def _synchronize(self, history: str, followed: _Followed, reread_block: int | None) -> JobSummary:
-        """Work for up to `MAX_STEP_SECONDS`. Raises `ValueError` if the history is too large, or has invalid data."""
+    async def _check(self, history: str, followed: _Followed) -> _Index:
+        """Collect the new revisions, or drop the summary if some are missing."""
         checked_at = asyncio.get_running_loop().time()
         keys = self._keys.list_for(history, "finished", "gaps", "revisions")
         args = (followed.revision_id, MAX_REVISIONS)
         (reply,) = await self._batcher.call("check_finished_jobs", history, keys, args)
         count, first, last, gap_times, revisions, server_id = reply
-        if server_id != followed.server_id:
+        is_other_server = server_id != followed.server_id
+        has_unknown_changes = is_other_server or _is_too_old(followed) or len(revisions) == MAX_REVISIONS
+        if has_unknown_changes:
             followed.summary = None
-            followed.is_complete = False
+        if is_other_server:
             followed.server_id = server_id
             followed.revision_id = _START_OF_STREAM
+        followed.revised_ms += {int(word) for _, (_, words) in revisions for word in words.split()}
+        followed.revision_id = revisions[-1][0] if revisions else followed.revision_id
+        followed.checked_at = checked_at
         evicted_ms, missed_ms = map(int, gap_times)
+        return _Index(count, first, last, HistoryGaps(evicted_ms, missed_ms), has_unknown_changes)
+
+    async def _synchronize(self, history: str, followed: _Followed, reread_block: int | None) -> JobSummary:
+        """Raises `ValueError` if the history is too large, or has invalid data."""
+        count, first, last, gaps, _ = await self._check(history, followed)
         if count > followed.job_count:
             other_count = sum(other.job_count for other in self._followed.values() if other is not followed)
             if count + other_count > MAX_SUMMARIZED_JOBS:
                 raise ValueError("there are too many jobs to summarize")
         followed.job_count = count
-        summary = followed.summary
-        if summary is None or not count or _is_too_old(followed) or len(revisions) == MAX_REVISIONS:
-            summary = JobSummary()
+        summary = followed.summary if followed.summary is not None and count else JobSummary()
+        revised_ms = followed.revised_ms.copy()
         is_rereading = reread_block is not None and reread_block * BLOCK_SIZE < count
         is_same = len(summary.cursors) == count and summary.cursors[:1] + summary.cursors[-1:] == [first, last]
-        is_complete = True
-        if count and (revisions or is_rereading or not is_same):
+        if count and (revised_ms or is_rereading or not is_same):
             summary = summary.copy_from(first)
             if summary.cursors[:1] != [first]:  # an old job has finished, and hides where the evictions have ended
-                evicted_rows = summary.find_range(b"", format_cursor_time(evicted_ms + 1).encode())
+                evicted_rows = summary.find_range(b"", format_cursor_time(gaps.evicted_ms + 1).encode())
                 summary.set_rows(slice(evicted_rows.stop + BLOCK_SIZE), ())
-            for created_ms in {int(word) for _, (_, words) in revisions for word in words.split()}:
+            for created_ms in revised_ms:
                 bounds = (format_cursor_time(ms).encode() for ms in (created_ms, created_ms + 1))
                 summary.set_rows(summary.find_range(*bounds), ())
             if reread_block is not None:
                 for start in range(reread_block * BLOCK_SIZE, count, REFRESHES_PER_REREAD * BLOCK_SIZE):
                     summary.set_rows(slice(start, start + BLOCK_SIZE), ())
-            try:
-                async with asyncio.timeout_at(checked_at + MAX_STEP_SECONDS):
-                    await self._read_missing(history, summary, last)
-            except TimeoutError:
-                is_complete = False
-        summary.gaps = HistoryGaps(evicted_ms, missed_ms)
+            await self._read_missing(history, followed, summary, last)
+        summary.gaps = gaps
         followed.summary = summary
-        followed.is_complete = is_complete
-        followed.checked_at = checked_at
-        followed.revision_id = revisions[-1][0] if revisions else followed.revision_id
+        del followed.revised_ms[: len(revised_ms)]
         return summary
 
-    async def _read_missing(self, history: str, summary: JobSummary, last: bytes) -> None:
+    async def _read_missing(self, history: str, followed: _Followed, summary: JobSummary, last: bytes) -> None:
         keys = self._keys.list_for(history, "finished")
         ends = sorted({*summary.cursors[BLOCK_SIZE - 1 :: BLOCK_SIZE], *summary.cursors[-1:], last})
         (counts,) = await self._batcher.call("count_cursors", history, keys, (ends,))
         for after, end, count in zip([b"", *ends], ends, counts, strict=False):
             rows = summary.find_range(after, end)
             if count != rows.stop - rows.start:
-                await self._read_range(history, summary, after, end)
+                await self._read_range(history, followed, summary, after, end)
 
-    async def _read_range(self, history: str, summary: JobSummary, after: bytes, last: bytes) -> None:
+    async def _read_range(
+        self, history: str, followed: _Followed, summary: JobSummary, after: bytes, last: bytes
+    ) -> None:
         keys = self._keys.list_for(history, "finished")
         prefix = self._keys.get_record_prefix(history)
         for _ in range(MAX_SUMMARIZED_JOBS // PAGE_SIZE + 1):  # another service can write an index that never ends
+            is_check_due = asyncio.get_running_loop().time() > followed.checked_at + CHECK_INTERVAL_SECONDS
+            if is_check_due and (await self._check(history, followed)).has_unknown_changes:
+                raise ValueError("the jobs have changed while they were being read")
             ((cursors, values),) = await self._call_for_scan(
                 "read_jobs", history, keys, (prefix, after, last, PAGE_SIZE)
             )

@@ -135,20 +135,24 @@ class SlowRedis(EmbeddedRedis):
 
 @pytest.mark.smoke
 @pytest.mark.virtual_time
-async def test_history_that_takes_minutes_to_load_is_loaded_only_once(monkeypatch):
+async def test_history_that_takes_minutes_to_load_is_loaded_once_and_follows_a_replay(monkeypatch):
     monkeypatch.setattr(summary, "PAGE_SIZE", 2)
+    monkeypatch.setattr(summary, "BLOCK_SIZE", 4)
     clock = asyncio.get_running_loop().time
     store = RedisStore(SlowRedis(ManualClock()), "test")
     await write(store, {number: finish(number, JobState.FAILED) for number in range(100)})
     started_at = clock()
-    await store.jobs.refresh_job_summaries()
+    refresh = asyncio.ensure_future(store.jobs.refresh_job_summaries())
+    await asyncio.sleep(20)
+    await write(store, {1: accept(1, replays=1)})
+    await write(store, {1: finish(1, JobState.SUCCEEDED, replays=1)})
+    await refresh
     loaded_at = clock()
 
     counts = await store.jobs.count_jobs(JobQuery(), NOW_MS)
 
-    assert counts[JobState.FAILED] == 100
-    assert loaded_at - started_at > 100
-    assert clock() - loaded_at < 10
+    assert +Counter(counts) == {JobState.FAILED: 99, JobState.SUCCEEDED: 1}
+    assert clock() - loaded_at < (loaded_at - started_at) / 3
     await store.close()
 
 

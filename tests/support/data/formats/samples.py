@@ -53,7 +53,6 @@ from meshq.interfaces import Publication
 from meshq.messaging.jobs.schedule_pauses import SchedulePause, write_pause
 from meshq.messaging.jobs.scheduler import Cursor
 from meshq.messaging.jobs.wake import decode_request, encode_copy
-from meshq.store.jobs.layout import HistoryKeys
 from meshq_sidecar.inbound.jobs.checkpoints import JobCheckpoint
 from meshq_sidecar.inbound.ordering.retries import _RetryRecord
 from tests.support.data.formats import operations
@@ -445,7 +444,7 @@ async def _write_redis(harness: Harness) -> dict[str, Any]:
     records = {f"sample-{index}": record for index, record in enumerate(vary_flags(JOB_RECORD))}
     records_by_state = {state.value: JobRecord(state=state) for state in JobState}
     for job_id, record in (records | records_by_state).items():  # no sequence of commands sets all fields
-        key = HistoryKeys("meshq:default").get_record_key("catalog", "shop", job_id)
+        key = store.jobs.keys.get_record_key("catalog", "shop", job_id)
         harness.redis.execute_nowait("SET", key, msgspec.msgpack.encode(record))
     await store.job_data.put_job_checkpoint("catalog", "m1", encode_record(CHECKPOINT))
     for attempt in (1, 2):
