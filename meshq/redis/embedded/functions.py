@@ -1,7 +1,7 @@
 """Runs meshq's Redis functions on a `Keyspace`, in Lua 5.1, the version that Redis embeds."""
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from importlib.resources import files
 from typing import Any
@@ -31,9 +31,20 @@ class FunctionLibrary:
         self._lua = LuaRuntime(encoding=None, unpack_returned_tuples=True, overflow_handler=float)
         environment = (files(__package__) / "environment.lua").read_bytes()
         code = source.replace("#!", "--", 1).encode()
-        self._functions = self._lua.execute(
-            environment, code, self._run_command, _pack, self._unpack, self._unpack_limit
-        )
+        callbacks = map(self._record_interrupts, (_pack, self._unpack, self._unpack_limit))
+        self._functions = self._lua.execute(environment, code, self._run_command, *callbacks)
+
+    def _record_interrupts(self, callback: Callable[..., Any]) -> Callable[..., Any]:
+        """Without this, a Ctrl-C during the callback would be reported as invalid data."""
+
+        def call(*args: Any) -> Any:
+            try:
+                return callback(*args)
+            except (KeyboardInterrupt, SystemExit) as error:
+                self._exceptions.append(error)
+                raise
+
+        return call
 
     def call(self, keyspace: Keyspace, name: bytes, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
         """Run a function, and return its reply as a RESP2 value or a `ResponseError`."""
