@@ -31,7 +31,8 @@ class FunctionLibrary:
         self._lua = LuaRuntime(encoding=None, unpack_returned_tuples=True, overflow_handler=float)
         environment = (files(__package__) / "environment.lua").read_bytes()
         code = source.replace("#!", "--", 1).encode()
-        callbacks = map(self._record_interrupts, (_pack, self._unpack, self._unpack_limit))
+        conversions: list[Callable[..., Any]] = [_pack, self._unpack, self._unpack_limit]
+        callbacks = map(self._record_interrupts, conversions)
         self._functions = self._lua.execute(environment, code, self._run_command, *callbacks)
 
     def _record_interrupts(self, callback: Callable[..., Any]) -> Callable[..., Any]:
