@@ -156,6 +156,23 @@ async def test_history_that_takes_minutes_to_load_is_loaded_once_and_follows_a_r
     await store.close()
 
 
+@pytest.mark.smoke
+@pytest.mark.virtual_time
+async def test_slow_update_ends_while_old_jobs_keep_finishing(monkeypatch):
+    monkeypatch.setattr(summary, "BLOCK_SIZE", 2)
+    store = RedisStore(SlowRedis(ManualClock()), "test")
+    await write(store, {number: finish(number, JobState.FAILED) for number in range(0, 2000, 100)})
+    await store.jobs.refresh_job_summaries()
+    await write(store, {number: finish(number, JobState.FAILED) for number in range(2, 2000, 100)})
+
+    refresh = asyncio.ensure_future(store.jobs.refresh_job_summaries())
+    for offset in range(4, 100, 2):
+        await write(store, {number: finish(number, JobState.FAILED) for number in range(offset, 1000, 100)})
+
+    assert refresh.done()
+    await store.close()
+
+
 @pytest.mark.redis
 @pytest.mark.long
 async def test_writes_that_a_failover_has_undone_leave_the_counts():
