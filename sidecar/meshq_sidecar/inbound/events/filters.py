@@ -71,6 +71,7 @@ class EventFilters:
             try:
                 await self.forwarded_keys.wait_for_turn(message, filter_ids=())
             except StoreUnavailableError:
+                self.metrics.count("store_unavailable")
                 return False
         return True
 
