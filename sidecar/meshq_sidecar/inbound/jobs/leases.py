@@ -46,9 +46,9 @@ from meshq_sidecar.inbound.redis_outages.outage_tracker import OutageTracker
 
 RENEW_BEFORE_EXPIRY_MS = JOB_LEASE_MS * 2 // 3
 MAX_CAUSE_BYTES = 100
-NO_LEASE = 0
+_NO_LEASE = 0
 """The `lease_until_ms` with which a report gives up the record's lease."""
-NO_STATUS = 0
+_NO_STATUS = 0
 """The `status` of an attempt that has produced no HTTP response."""
 
 
@@ -115,7 +115,7 @@ class JobLeases:
         message = job.message
         # After a redelivery, only the record may know the attempt number.
         last_attempt = None if message.handle.delivery.redelivered else message.request.attempt - 1
-        self.release(job, replace(running, state=JobState.QUEUED, lease_until_ms=NO_LEASE, attempt=last_attempt))
+        self.release(job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt))
 
     def report(self, job: TrackedJob, report: Report) -> None:
         job.lease_report = report
@@ -133,7 +133,7 @@ class JobLeases:
     def release_unfinished(self, job: TrackedJob) -> None:
         """Give up the lease, if any, of a job whose message leaves this instance."""
         if job.lease_report is not None:
-            released = replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=NO_LEASE)
+            released = replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE)
             self.release(job, replace(released, is_interrupted=self._is_being_drained(job)))
 
     def report_attempt(self, job: TrackedJob, attempt: Attempt) -> None:
@@ -144,18 +144,18 @@ class JobLeases:
             report = replace(self.build_acquire(job, attempt.request).to_report(), attempt=None)
         status = None
         if attempt.outcome is not None:
-            status = attempt.outcome.status or NO_STATUS
+            status = attempt.outcome.status or _NO_STATUS
         if attempt.child_waits:
             child_waits = encode_child_waits(attempt.child_waits, waiting_since=None, acquired_at=job.acquired_at)
             report = replace(report, child_waits=child_waits)
         released = replace(
-            report, lease_until_ms=NO_LEASE, status=status, is_interrupted=attempt.is_interrupted, finished_ms=now_ms
+            report, lease_until_ms=_NO_LEASE, status=status, is_interrupted=attempt.is_interrupted, finished_ms=now_ms
         )
         result_ttl_ms = get_result_ttl_ms(self._result_ttl_ms, job.message.request)
         finished = replace(released, overrides_lease=True, result_ttl_ms=result_ttl_ms)
         match attempt.decision:
             case Completion(response):
-                status = response.status if isinstance(response, HttpResponse) else status or NO_STATUS
+                status = response.status if isinstance(response, HttpResponse) else status or _NO_STATUS
                 succeeded = replace(finished, state=JobState.SUCCEEDED, status=status, cause="")
                 if earlier := attempt.earlier_success:
                     succeeded = replace(succeeded, status=earlier.status, finished_ms=earlier.finished_ms)
@@ -233,7 +233,7 @@ def _with_wait(report: Report, wait: Wait, timer: Request) -> Report:
         waits=timer.durable_options.waits,
         waiting_since_ms=wait.since_ms,
         waiting_until_ms=wait.until_ms,
-        status=NO_STATUS,
+        status=_NO_STATUS,
         cause="",
         excused_failures=0,
     )
